@@ -43,7 +43,7 @@ from collections import Counter, deque
 from collections.abc import Coroutine, Generator
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
-from weakref import WeakKeyDictionary
+from weakref import finalize
 
 from . import runtime
 from .request_context import client_address
@@ -158,6 +158,7 @@ class WorkScheduler:
 
     def __init__(self) -> None:
         self.usage = Usage()
+        self._now = runtime.current().clock.monotonic
         self._waiting: dict[_Queue, deque[tuple[float, asyncio.Future[None]]]] = {}
         """Waiting tasks, each with the time of its arrival."""
         self._due: list[tuple[float, int, _Queue]] = []
@@ -188,7 +189,9 @@ class WorkScheduler:
 
         `is_long` marks long work, which does not get the priority of a client that has used little time.
         """
-        now = runtime.monotonic()
+        now = self._now()
+        if self._work_start is None and not (self._waiting or self._left_over):
+            return self._is_within_limit(now, is_light=True)
         account = self._account or (client_address.get(), "")
         is_light = not is_long and self.usage.get(account, now) < _LIGHT_SECONDS
         if not self._is_resuming and ((account, False) in self._waiting if is_light else self._waiting or self._left_over):
@@ -232,7 +235,7 @@ class WorkScheduler:
 
         Call this method again before returning to the event loop, or the account is also charged for unrelated work.
         """
-        now = runtime.monotonic()
+        now = self._now()
         if self._account is not None and now > self._account_start:
             self.usage.add(self._account, now - self._account_start, now)
         self._account = account
@@ -294,15 +297,17 @@ class WorkScheduler:
         return resumed
 
 
-_schedulers: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, WorkScheduler]] = WeakKeyDictionary()
+_schedulers: Final[dict[int, WorkScheduler]] = {}
+"""Schedulers by the `id` of their event loop. A `WeakKeyDictionary` would add several calls to each request."""
 
 
 def get_scheduler() -> WorkScheduler:
     """Return the scheduler of the running event loop."""
     loop = asyncio.get_running_loop()
-    scheduler = _schedulers.get(loop)
+    scheduler = _schedulers.get(id(loop))
     if scheduler is None:
-        scheduler = _schedulers[loop] = WorkScheduler()
+        scheduler = _schedulers[id(loop)] = WorkScheduler()
+        finalize(loop, _schedulers.pop, id(loop))
     return scheduler
 
 

@@ -2,8 +2,7 @@
 
 import asyncio
 import types
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from typing import Any, Final
 
 from . import runtime
@@ -68,25 +67,32 @@ def _resume[T](work: Coroutine[Any, Any, T], awaited: list[object]) -> Generator
         return result
 
 
-@asynccontextmanager
-async def interrupted_by(subscribe: Callable[[Callable[[], None]], Callable[[], None]]) -> AsyncIterator[None]:
-    """Cancel the work in this context when an event occurs, and continue after the context.
+class interrupted_by:
+    """Context manager that cancels its work when an event occurs, and continues after the context.
 
     `subscribe` takes a function to call at the event, and returns one that ends the subscription.
     """
-    timeout = asyncio.timeout(None)
 
-    def interrupt() -> None:
-        if not timeout.expired():
-            timeout.reschedule(0)
+    __slots__ = ("_subscribe", "_timeout", "_unsubscribe")
 
-    try:
-        async with timeout:
-            unsubscribe = subscribe(interrupt)
-            try:
-                yield
-            finally:
-                unsubscribe()
-    except TimeoutError:
-        if not timeout.expired():
-            raise
+    def __init__(self, subscribe: Callable[[Callable[[], None]], Callable[[], None]]) -> None:
+        self._subscribe = subscribe
+        self._timeout = asyncio.Timeout(None)
+
+    def _interrupt(self) -> None:
+        if not self._timeout.expired():
+            self._timeout.reschedule(0)
+
+    async def __aenter__(self) -> None:
+        await self._timeout.__aenter__()
+        self._unsubscribe = self._subscribe(self._interrupt)
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: Any) -> bool:
+        self._unsubscribe()
+        # It refers to this object.
+        del self._unsubscribe
+        try:
+            await self._timeout.__aexit__(kind, error, traceback)
+        except TimeoutError:
+            return True
+        return isinstance(error, TimeoutError) and self._timeout.expired()

@@ -41,6 +41,8 @@ class Connection(asyncio.Protocol):
     def __init__(self, write_timeout: float = WRITE_TIMEOUT_SECONDS) -> None:
         self.transport: asyncio.Transport
         self._peer_address: tuple[str, int] | None = None
+        self.peer_host = ""
+        """IP address of the peer, or an empty text if it is unknown. An IPv4-mapped IPv6 address appears as plain IPv4."""
         self.congested = False
         self.closed = asyncio.Event()
         self.close_callbacks: list[Callable[[], None]] = []
@@ -55,6 +57,7 @@ class Connection(asyncio.Protocol):
         self.transport = cast(asyncio.Transport, transport)
         # Read now, because a closed socket no longer has it.
         self._peer_address = transport.get_extra_info("peername")
+        self.peer_host = remove_mapped_prefix(self._peer_address[0]) if self._peer_address else ""
         self.transport.set_write_buffer_limits(high=HIGH_WATER_BYTES)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -93,11 +96,6 @@ class Connection(asyncio.Protocol):
     def peer(self) -> str:
         """Address of the peer, for the log."""
         return join_host_port(self.peer_host, self._peer_address[1]) if self._peer_address else "unknown"
-
-    @property
-    def peer_host(self) -> str:
-        """IP address of the peer, or an empty text if it is unknown. An IPv4-mapped IPv6 address is returned as plain IPv4."""
-        return remove_mapped_prefix(self._peer_address[0]) if self._peer_address else ""
 
     @property
     def closing(self) -> bool:

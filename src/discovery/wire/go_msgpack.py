@@ -43,8 +43,7 @@ def encode(value: object) -> bytes:
 
 
 def encode_each(values: Iterable[object]) -> list[bytes]:
-    """Encode values like `encode`, but do not sort their fields as Go does. Sorting almost doubles the time."""
-    return list(map(_unsorted_encoder.encode, values))
+    return list(map(encode_unsorted, values))
 
 
 def encode_in_chunks(value: object, shared: SharedResult | None = None) -> Iterator[bytes]:
@@ -102,7 +101,8 @@ def _to_builtin(value: object) -> int | str | bytes:
 
 
 _encoder: Final = msgspec.msgpack.Encoder(enc_hook=_to_builtin, order="sorted")
-_unsorted_encoder: Final = msgspec.msgpack.Encoder(enc_hook=_to_builtin)
+encode_unsorted: Final = msgspec.msgpack.Encoder(enc_hook=_to_builtin).encode
+"""Like `encode`, but without sorting the fields. That almost doubles the time, and Go's decoder does not need it."""
 _json_encoder: Final = msgspec.json.Encoder(enc_hook=_to_builtin, order="deterministic")
 _FAST_DECODER_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 _ITEMS_PER_CHUNK: Final = 64

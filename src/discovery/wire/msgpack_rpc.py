@@ -9,7 +9,7 @@ limited.
 """
 
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgpack
 import msgspec
@@ -23,8 +23,8 @@ Version 1 is Consul's format, so only requests of later versions have the field 
 """
 
 _MAX_REQUEST_HEADER_BYTES: Final = 1024
-_MAX_CHUNK_BYTES: Final = 1 << 20
-"""Maximum size of the data that a caller may pass to one call of `feed`."""
+_SHORT_BYTES: Final = 16 << 10
+"""Size of the data up to which a scanner's buffer stays small enough to be kept."""
 
 _LONG_BODY_BYTES: Final = 1 << 20
 
@@ -61,7 +61,7 @@ class ReplyHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     kind: str = msgspec.field(name="Kind", default="")
 
 
-class Message(NamedTuple):
+class Message(msgspec.Struct, frozen=True, gc=False):
     """Request or reply, with both parts encoded."""
 
     header: bytes
@@ -77,13 +77,17 @@ _decode_request_header: Final[Callable[[bytes], RequestHeader]] = go_msgpack.mak
 _decode_reply_header: Final[Callable[[bytes], ReplyHeader]] = go_msgpack.make_decoder(ReplyHeader)
 
 
+_spare_scanners: Final[list[msgpack.Unpacker]] = []
+"""Scanners without data. Creating one takes longer than scanning a usual message."""
+
+
 def encode_request(seq: int, service_method: str, body: bytes, cluster_id: str = "") -> bytes:
-    return go_msgpack.encode(RequestHeader(seq, service_method, cluster_id=cluster_id)) + body
+    return go_msgpack.encode_unsorted(RequestHeader(seq, str(service_method), cluster_id=cluster_id)) + body
 
 
 def encode_reply(seq: int, service_method: str, *body: bytes) -> bytes:
     """Encode the reply to a successful call. The body may consist of several chunks."""
-    return b"".join((go_msgpack.encode(ReplyHeader("", seq, service_method)), *body))
+    return b"".join((go_msgpack.encode_unsorted(ReplyHeader("", seq, service_method)), *body))
 
 
 def encode_error_reply(seq: int, service_method: str, text: str, status: int = 0, kind: str = "") -> bytes:
@@ -136,12 +140,9 @@ class MessageParser:
         It is None between objects, because it occupies `SCANNER_BYTES` of memory.
         """
         self._scanner_start = 0
-        """Position in the stream at which the scanner has started."""
-
-    @property
-    def partial_bytes(self) -> int:
+        """Position in the stream that corresponds to the scanner's position 0."""
+        self.partial_bytes = 0
         """Size of the received part of an incomplete message."""
-        return len(self._pending)
 
     @property
     def partial_header(self) -> bytes:
@@ -160,16 +161,21 @@ class MessageParser:
     def clear(self) -> None:
         """Free the memory of an incomplete message. The parser cannot be used afterwards."""
         self._pending = bytearray()
+        self.partial_bytes = 0
         self._scanner = None
 
     def feed(self, data: bytes) -> list[Message]:
         """Process the next data, and return the messages that it completes. Raises `MalformedStream`."""
-        # Most messages arrive in one piece, and are sliced from `data` without another copy.
+        start = self._consumed
+        ends = self._find_object_ends(data, start + self.partial_bytes + len(data))
+        if not self._pending and len(ends) == 2 and ends[1] - start == len(data) <= _SHORT_BYTES:
+            self._consumed = ends[1]
+            return [Message(data[: ends[0] - start], data[ends[0] - start :])]
         source: bytes | bytearray = data
         if self._pending:
             self._pending += data
             source = self._pending
-        messages, consumed = self._split(data, source)
+        messages, consumed = self._split(source, ends)
         self._consumed += consumed
         if source is self._pending and messages and isinstance(messages[-1].body, memoryview):
             self._pending = bytearray()
@@ -177,16 +183,17 @@ class MessageParser:
             del self._pending[:consumed]
         elif consumed < len(data):
             self._pending += memoryview(data)[consumed:]
-        if len(self._pending) > self._max_message:
+        self.partial_bytes = len(self._pending)
+        if self.partial_bytes > self._max_message:
             raise MalformedStream(f"message exceeds {self._max_message} bytes")
         return messages
 
-    def _split(self, data: bytes, source: bytes | bytearray) -> tuple[list[Message], int]:
-        """Return the complete messages in `source`, which ends with the new data, and their total size."""
+    def _split(self, source: bytes | bytearray, ends: list[int]) -> tuple[list[Message], int]:
+        """Return the complete messages in `source`, in which new objects end at `ends`, and their total size."""
         messages: list[Message] = []
         start = self._consumed
         with memoryview(source) as view:
-            for end in self._find_object_ends(data, self._consumed + len(source)):
+            for end in ends:
                 if self._header_end is None:
                     self._header_end = end
                     continue
@@ -203,21 +210,25 @@ class MessageParser:
         """Return the positions in the stream after each object that the new data completes. The data ends at `stream_end`."""
         ends: list[int] = []
         scanner = self._scanner
+        is_fresh = scanner is None
         if scanner is None:
-            scanner = self._scanner = self._create_scanner()
-            self._scanner_start = stream_end - len(data)
+            try:
+                scanner = _spare_scanners.pop()
+            except IndexError:
+                # `feed` limits the size.
+                scanner = msgpack.Unpacker(raw=True, strict_map_key=False, read_size=256, max_buffer_size=0)
+            self._scanner_start = stream_end - len(data) - scanner.tell()
+        self._scanner = scanner
         try:
             scanner.feed(data)
-            while True:
+            while not ends or ends[-1] < stream_end:
                 scanner.skip()
                 ends.append(self._scanner_start + scanner.tell())
         except msgpack.OutOfData:
-            if ends and ends[-1] == stream_end:
-                self._scanner = None
             return ends
         except (ValueError, msgpack.UnpackException) as error:
             raise MalformedStream(f"invalid message: {str(error) or type(error).__name__}") from error
-
-    def _create_scanner(self) -> msgpack.Unpacker:
-        limit = self._max_message + _MAX_CHUNK_BYTES
-        return msgpack.Unpacker(raw=True, strict_map_key=False, read_size=256, max_buffer_size=limit)
+        self._scanner = None
+        if is_fresh and len(data) <= _SHORT_BYTES:
+            _spare_scanners.append(scanner)
+        return ends

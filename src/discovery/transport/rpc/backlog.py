@@ -134,7 +134,7 @@ class Backlog:
             return None
         if not (self._has_space() and get_scheduler().has_time()):
             return None
-        body = go_msgpack.encode(reply)
+        body = go_msgpack.encode_unsorted(reply)
         share = response_share.get()
         share.on_stall = self._on_stall
         return body if len(body) < LARGE_BYTES or not isinstance(reply, QueryMeta) or share.try_acquire() else None

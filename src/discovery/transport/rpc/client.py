@@ -16,6 +16,7 @@ import ssl
 from collections import Counter, deque
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import Context
 from typing import Any, Final, cast
 
 import msgspec
@@ -63,7 +64,10 @@ _OWN_METHOD: Final = "Internal.Batch"
 Our servers reject an empty request for it without asking the leader.
 """
 _NAMING_PEERS: Final = PEER_READS | {PREPARED_QUERY_APPLY}
+_TRANSLATED: Final = frozenset({*consul_servers.CALLS, OPERATOR_TRANSFER_LEADER})
 _MAX_IDLE_STREAMS: Final = 32
+_EXPIRY_SECONDS: Final = 0.05
+"""Minimum time between two searches for late calls. A connection can have thousands of calls with different deadlines."""
 _REFUSAL_HINT: Final = " (the server never replied; see its log, and if it requires TLS, check verify_outgoing and cert_file)"
 _CAUSE_SECONDS: Final = 0.1
 _MAX_IDLE_SECONDS: Final = 120.0
@@ -173,7 +177,7 @@ class RpcPool:
         elif isinstance(request, QueryOptions) and not method.write:
             reply = await self._query(address, method, request, timeout)
         else:
-            reply = await self.call_encoded(address, method, go_msgpack.encode(request), timeout)
+            reply = await self.call_encoded(address, method, go_msgpack.encode_unsorted(request), timeout)
         if not isinstance(reply, QueryMeta) or reply.consistency_level:
             return reply
         # Consul's servers leave this field to the agent that sent the request. The higher levels need a leader, but the empty
@@ -224,14 +228,16 @@ class RpcPool:
         other replies.
         """
         share = response_share.get()
-        body = go_msgpack.encode(request)
+        body = go_msgpack.encode_unsorted(request)
         if is_blocking(request):
             share.release()
-        elif (method, body) in self._large_queries:
+        elif self._large_queries and (method, body) in self._large_queries:
             await self._wait_for_memory(share, (method, body))
         while True:
-            with suppress(LimitReached):
+            try:
                 return await self.call_encoded(address, method, body, timeout, share)
+            except LimitReached:
+                pass
             await self._wait_for_memory(share, (method, body))
             if is_blocking(request):
                 # The wait is over, even if the data has not changed.
@@ -263,14 +269,16 @@ class RpcPool:
                     raise RpcError(error.text, error.status, error.kind) from None
             self._write_bytes += len(body)
             self.watch(address)
+        deadline = math.inf if timeout is None else asyncio.get_running_loop().time() + timeout
         try:
-            async with asyncio.timeout(timeout):
-                connection = connection or await self._connect(address)
-                if method in consul_servers.CALLS and await self._is_consul(connection):
-                    return await self._call_consul(connection, method, body)
-                if method == OPERATOR_TRANSFER_LEADER and await self._is_consul(connection):
-                    return await self._transfer_consul_leader(address, method, body)
-                reply = await connection.call(next(self._sequence_numbers), method, body, share)
+            if connection is None or (method in _TRANSLATED and connection.is_consul is not False):
+                async with asyncio.timeout(timeout):
+                    connection = connection or await self._connect(address)
+                    if method in _TRANSLATED and await self._is_consul(connection):
+                        if method == OPERATOR_TRANSFER_LEADER:
+                            return await self._transfer_consul_leader(address, method, body)
+                        return await self._call_consul(connection, method, body)
+            reply = await connection.call(next(self._sequence_numbers), method, body, share, deadline)
         except TimeoutError as error:
             sent = connection is not None
             raise NoReply(address, sent, f"no reply within {timeout:g} s") from error
@@ -477,11 +485,12 @@ def _names_peer(request: Any) -> bool:
 class _Stream:
     """Yamux stream that carries one call at a time. `reply` is the future for the current call's reply, or None."""
 
-    __slots__ = ("parser", "query", "reply", "share")
+    __slots__ = ("deadline", "parser", "query", "reply", "share")
 
     def __init__(self) -> None:
         self.parser = msgpack_rpc.MessageParser(MAX_REPLY_BYTES)
         self.reply: asyncio.Future[msgpack_rpc.Message] | None = None
+        self.deadline = math.inf
         self.share: Share | None = None
         self.query: tuple[str, bytes] | None = None
         """Method and encoded request of the current call. None if the agent's limit for response memory does not apply to its
@@ -586,10 +595,15 @@ class ServerConnection(MultiplexedConnection):
         self._streams: dict[int, _Stream] = {}
         self._idle: list[int] = []
         """IDs of the streams without a call."""
-        self._last_used = asyncio.get_running_loop().time()
+        self._last_used = self._clock()
+        self._expiry: asyncio.TimerHandle | None = None
+        """Timer that ends late calls at `_expires_at`. One for each call would cost more than most calls need otherwise."""
+        self._expires_at = math.inf
 
-    async def call(self, number: int, method: str, body: bytes, share: Share | None = None) -> bytes | memoryview:
-        """Send an encoded request, and return the encoded reply. Raises `RpcError` and `NoReply`.
+    async def call(
+        self, number: int, method: str, body: bytes, share: Share | None = None, deadline: float = math.inf
+    ) -> bytes | memoryview:
+        """Send an encoded request, and return the encoded reply. Raises `RpcError`, `NoReply`, and `TimeoutError` at `deadline`.
 
         `share` is the call's part of the agent's response memory. Raises `LimitReached` if it gets no memory for a large reply.
         """
@@ -602,6 +616,9 @@ class ServerConnection(MultiplexedConnection):
         stream_id = self._idle.pop() if self._idle else self._open_stream()
         stream = self._streams[stream_id]
         stream.reply = asyncio.get_running_loop().create_future()
+        stream.deadline = deadline
+        if deadline < self._expires_at:
+            self._expire_at(deadline)
         stream.share = share
         stream.query = None if share is None else (method, body)
         self._send_request(stream_id, number, method, body)
@@ -612,8 +629,28 @@ class ServerConnection(MultiplexedConnection):
             raise
         finally:
             stream.reply = stream.share = stream.query = None
-            self._last_used = asyncio.get_running_loop().time()
+            self._last_used = self._clock()
         return self._handle_reply(stream_id, number, message)
+
+    def _expire_at(self, when: float) -> None:
+        if self._expiry is not None:
+            self._expiry.cancel()
+        self._expires_at = when
+        loop = asyncio.get_running_loop()
+        self._expiry = loop.call_at(when, self._end_late_calls, context=Context()) if when < math.inf else None
+
+    def _end_late_calls(self) -> None:
+        now = max(self._clock(), self._expires_at)
+        earliest = math.inf
+        for stream_id, stream in list(self._streams.items()):
+            if stream.reply is None or stream.reply.done():
+                continue
+            if stream.deadline <= now:
+                stream.reply.set_exception(TimeoutError())
+                self._reset_stream(stream_id)
+            else:
+                earliest = min(earliest, stream.deadline)
+        self._expire_at(max(earliest, now + _EXPIRY_SECONDS))
 
     def open_call[Request: msgspec.Struct, Reply](self, method: Method[Request, Reply], request: Request) -> ReplyReader[Reply]:
         """Send a request that returns a series of replies. The caller must close the returned reader. Raises `NoReply`."""
@@ -621,7 +658,7 @@ class ServerConnection(MultiplexedConnection):
             raise NoReply(self.address, sent=False, reason=self._end_reason or "connection closed" + self._refusal_hint)
         stream_id = self._open_stream()
         reader = self._readers[stream_id] = ReplyReader(self, stream_id, method.reply_type)
-        self._send_request(stream_id, 0, method, go_msgpack.encode(request))
+        self._send_request(stream_id, 0, method, go_msgpack.encode_unsorted(request))
         return reader
 
     def ping(self) -> None:
@@ -766,6 +803,7 @@ class ServerConnection(MultiplexedConnection):
             if not sent:
                 self.on_rejected(self.address, reason)
         self._end_reason = reason
+        self._expire_at(math.inf)
         for stream_id in list(self._streams):
             self._fail_call(stream_id, reason, sent=sent)
         super().connection_lost(exc)

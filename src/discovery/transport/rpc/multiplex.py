@@ -39,6 +39,7 @@ class MultiplexedConnection(Connection):
     def __init__(self, session: yamux.Session, *, keep_alive: float = KEEP_ALIVE_SECONDS) -> None:
         super().__init__()
         self.session = session
+        self._now = runtime.current().clock.monotonic
         self._keep_alive = keep_alive
         self._keep_alive_timer: asyncio.TimerHandle | None = None
         self._pending_ping: int | None = None
@@ -49,7 +50,6 @@ class MultiplexedConnection(Connection):
         """Task that processes the waiting data. This reference keeps it alive."""
         self._handlers: dict[type[yamux.Event], Callable[[Any], None]] = {
             yamux.StreamOpened: lambda event: self.stream_opened(event.stream_id),
-            yamux.DataReceived: lambda event: self.stream_data_received(event.stream_id, event.data),
             yamux.StreamEnded: lambda event: self.stream_ended(event.stream_id),
             yamux.StreamReset: lambda event: self.stream_reset(event.stream_id),
             yamux.PingAcknowledged: lambda event: self._on_ping_acknowledged(event.value),
@@ -103,7 +103,7 @@ class MultiplexedConnection(Connection):
         self._flush_scheduled = False
         if self.closing:
             return
-        end = runtime.monotonic() + _SEND_SECONDS
+        end = self._now() + _SEND_SECONDS
         for _ in range(_MAX_WRITES):
             if not self._write(control_only=self.congested):
                 break
@@ -111,7 +111,9 @@ class MultiplexedConnection(Connection):
                 _limited_log.warning("closing connection, the peer does not read", peer=self.peer)
                 self.transport.abort()
                 return
-            if runtime.monotonic() > end:
+            if not self.session.has_output:
+                break
+            if self._now() > end:
                 self.schedule_flush()
                 break
         else:
@@ -179,7 +181,10 @@ class MultiplexedConnection(Connection):
             self.transport.close()
             return
         for event in events:
-            self._handlers[type(event)](event)
+            if isinstance(event, yamux.DataReceived):
+                self.stream_data_received(event.stream_id, event.data)
+            else:
+                self._handlers[type(event)](event)
         if self.session.has_output:
             self.schedule_flush()
 

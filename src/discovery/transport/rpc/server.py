@@ -437,7 +437,8 @@ class _CallQueue:
             return
         try:
             messages = self._parser.feed(data)
-            self._server.require_request_size(self._connection.peer_host, self._parser.partial_bytes)
+            if self._parser.partial_bytes:
+                self._server.require_request_size(self._connection.peer_host, self._parser.partial_bytes)
         except msgpack_rpc.MalformedStream as error:
             self._log_violation(error)
             self.end()
@@ -491,7 +492,7 @@ class _CallQueue:
         The timeout does not run while a call is being executed, because flow control may then keep the client from sending the
         rest.
         """
-        buffered_bytes = self._queued_bytes + self._parser.occupied_bytes
+        buffered_bytes = self._queued_bytes + (self._parser.partial_bytes and self._parser.occupied_bytes)
         if not self._call_bytes and buffered_bytes < _SMALL_BUFFER_BYTES:
             if self.reservation.size:
                 self.reservation.release()
@@ -499,11 +500,12 @@ class _CallQueue:
             self.reservation.resize(self._call_bytes + buffered_bytes)
         else:
             self.reservation.hold(Owner(self._connection.peer_host, "unfinished RPC requests"), buffered_bytes, self._give_way)
-        if not self._parser.partial_bytes or self._task is not None:
+        if self._parser.partial_bytes and self._task is None:
+            if self._request_timer is None:
+                loop = asyncio.get_running_loop()
+                self._request_timer = loop.call_later(self._server.request_timeout, self._on_request_timeout)
+        elif self._request_timer is not None:
             self._stop_request_timer()
-        elif self._request_timer is None:
-            loop = asyncio.get_running_loop()
-            self._request_timer = loop.call_later(self._server.request_timeout, self._on_request_timeout)
 
     def _release_buffers(self) -> None:
         """Free the memory of the requests now: this object may exist until the next garbage collection."""
