@@ -80,10 +80,11 @@ class _Names:
     - `lengths` has the lengths of the other prefixes, longest first.
     - `patterns` is sorted by precedence. Patterns apply only if no prefix matches.
     - `is_uniform` is true if `default` applies to all names that are not in `exact`.
+    - `lowest` and `highest` are the extremes of the access in all rules, including the default.
     - `folded` has the same rules in lower case. It is None if ignoring the case could never reduce the access.
     """
 
-    __slots__ = ("default", "exact", "folded", "is_uniform", "lengths", "patterns", "prefixes")
+    __slots__ = ("default", "exact", "folded", "highest", "is_uniform", "lengths", "lowest", "patterns", "prefixes")
 
     def __init__(self, default: Access, rules: Mapping[Match, dict[str, Access]]) -> None:
         self.exact = rules.get(Match.EXACT, _NO_RULES)
@@ -93,6 +94,9 @@ class _Names:
         patterns = _NO_RULES if "" in self.prefixes else rules.get(Match.PATTERN, _NO_RULES)
         self.patterns = tuple(sorted(patterns.items(), key=_pattern_order))
         self.is_uniform = not self.lengths and not self.patterns
+        levels = {self.default, *self.exact.values(), *self.prefixes.values(), *patterns.values()}
+        self.lowest = min(levels)
+        self.highest = max(levels)
         self.folded: _Names | None = None
 
     def add_folded(self, rules: Mapping[Match, dict[str, Access]]) -> None:
@@ -128,10 +132,6 @@ class _Names:
         if is_tree:
             return min((self.default, *(access for _, access in self.patterns)))
         return next((access for pattern, access in self.patterns if matches_pattern(name, pattern)), self.default)
-
-    def all_levels(self) -> set[Access]:
-        """Return the set of access levels in all rules for this resource, including the default."""
-        return {self.default, *self.exact.values(), *self.prefixes.values(), *(access for _, access in self.patterns)}
 
     def below(self, prefix: str) -> Iterator[Access]:
         """Yield the access of all rules whose names begin with `prefix`."""
@@ -177,8 +177,7 @@ class _Resources(dict[str, _Names]):
         }
         result = _Names(self._default, implied)
         # To read the intentions of all services, one readable service is enough.
-        levels = result.all_levels()
-        result.exact[ALL_SERVICES] = Access.WRITE if min(levels) is Access.WRITE else min(max(levels), Access.READ)
+        result.exact[ALL_SERVICES] = Access.WRITE if result.lowest is Access.WRITE else min(result.highest, Access.READ)
         result.add_folded(implied)
         return result
 
@@ -230,11 +229,11 @@ class Authorizer:
 
     def allows_all(self, resource: str, access: Access) -> bool:
         """Return whether the rules grant `access` to every name, so that a list needs no filter."""
-        return min(self._resources[resource].all_levels()) >= access
+        return self._resources[resource].lowest >= access
 
     def allows_any(self, access: Access, resources: Iterable[str] = RESOURCES) -> bool:
         """Return whether the rules grant `access` to at least one name of at least one of `resources`."""
-        return any(max(self._resources[resource].all_levels()) >= access for resource in resources)
+        return any(self._resources[resource].highest >= access for resource in resources)
 
     def allows_part_of_tree(self, access: Access, prefix: str) -> bool:
         """Return whether the rules may grant `access` to some key that begins with `prefix`.

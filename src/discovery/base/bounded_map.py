@@ -50,7 +50,7 @@ class BoundedMap[K, V]:
             self.pop(key)
         entries[key] = value
         if self._counts_keys:
-            size += sys.getsizeof(key if isinstance(key, (str, bytes)) else repr(key))
+            size += sys.getsizeof(key if isinstance(key, (str, bytes, int)) else repr(key))
         if size:
             self._sizes[key] = size
             self.total_bytes += size

@@ -100,30 +100,32 @@ async def count_lookup[T](
     is_due = not request.is_lookup_counted
     uses = None
     accessor = None
-    with ExitStack() as own_holds:
-        try:
-            if is_due and waits and (named := _apply_purpose(list_uses(context), purpose)):
-                accessor = await _resolve_accessor(context)
-                if accessor is not None:
-                    is_due = False
-                    hold_uses(counter, named, request.remote, accessor, request.holds or own_holds)
-            result = await run()
-            request.uses = uses = _apply_purpose(list_uses(context), purpose)
-            if is_due and uses:
-                accessor = await _resolve_accessor(context)
-        except DiscoveryError as error:
-            is_due = is_due and not is_lasting_refusal(error)
-            raise
-        finally:
-            if is_due:
-                if uses is None:
-                    uses = _apply_purpose(list_uses(context), purpose)
-                    accessor = _find_accessor(context)
-                if request.holds is not None:
-                    hold_uses(counter, uses, request.remote, accessor or "", request.holds)
-                else:
-                    for use, found in uses.items():
-                        counter.count(use, request.remote, accessor or "", found)
+    own_holds = ExitStack() if waits else None
+    try:
+        if is_due and own_holds is not None and (named := _apply_purpose(list_uses(context), purpose)):
+            accessor = await _resolve_accessor(context)
+            if accessor is not None:
+                is_due = False
+                hold_uses(counter, named, request.remote, accessor, request.holds or own_holds)
+        result = await run()
+        request.uses = uses = _apply_purpose(list_uses(context), purpose)
+        if is_due and uses:
+            accessor = await _resolve_accessor(context)
+    except DiscoveryError as error:
+        is_due = is_due and not is_lasting_refusal(error)
+        raise
+    finally:
+        if own_holds is not None:
+            own_holds.close()
+        if is_due:
+            if uses is None:
+                uses = _apply_purpose(list_uses(context), purpose)
+                accessor = _find_accessor(context)
+            if request.holds is not None:
+                hold_uses(counter, uses, request.remote, accessor or "", request.holds)
+            else:
+                for use, found in uses.items():
+                    counter.count(use, request.remote, accessor or "", found)
     return result
 
 
@@ -138,6 +140,8 @@ def hold_uses(counter: LookupCounter, uses: dict[Use, bool], address: str, acces
 
 
 def _apply_purpose(uses: dict[Use, bool], purpose: str) -> dict[Use, bool]:
+    if not purpose:
+        return uses
     if purpose == WATCH:
         return {use._replace(via="watch"): found for use, found in uses.items()}
     kind, _, source = purpose.partition(" ")

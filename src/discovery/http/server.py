@@ -5,6 +5,7 @@ import re
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
+from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, unquote
@@ -413,10 +414,11 @@ class HttpServer:
     async def _call(self, route: Route, handler: Handler, context: RequestContext) -> Reply | StreamResponse:
         if self.api.identities.enabled:
             await route.rule(context)
-        is_blocking = context.params and _is_blocking(route, context)
+        is_blocking = ("index" in context.params or "hash" in context.params) and _is_blocking(route, context)
         if (counter := self._fast_path.lookups) is not None and route.uses is not None and context.method == "GET":
             run = partial(self._wait, route, handler, context) if is_blocking else partial(handler, context)
-            waits = route.streams or bool(context.params.get("index").strip("0") and "index" in find_operation(handler).params)
+            has_index = is_blocking and context.params.get("index").strip("0")
+            waits = route.streams or bool(has_index and "index" in find_operation(handler).params)
             return await count_lookup(counter, context, route.uses, run, waits=waits)
         return await (self._wait(route, handler, context) if is_blocking else handler(context))
 
@@ -445,6 +447,7 @@ class HttpServer:
                         wait_seconds = self.api.options.wait_seconds(parse_wait(context.params.get("wait") or "0s"))
                         await asyncio.sleep(min(wait_seconds, runtime.current().rng.uniform(*_REJECTION_PAUSE_SECONDS)))
                     raise
+        context.params = copy(context.params)
         context.params["wait"] = ["1ns"]
         if self.api.identities.enabled:
             await route.rule(context)

@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterable
 from functools import reduce
 from itertools import chain
+from operator import attrgetter
 from typing import Annotated, Final
 
 import msgspec
@@ -57,6 +58,11 @@ _STALE_SECONDS: Final = 7 * 86_400
 """Time without use after which the entry of a name that is not known gives way to newer ones."""
 
 Key = tuple[str, ...]
+_get_key: Final = attrgetter("service", "datacenter", "peer", "via", "tag", "detail", "address", "accessor")
+_get_target: Final = attrgetter("service", "datacenter", "peer")
+_get_first: Final = attrgetter("first")
+_get_last: Final = attrgetter("last")
+_is_known: Final = attrgetter("is_known")
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -82,8 +88,8 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def key(self) -> Key:
         """Identity within a record. A service has only one folded entry, whose `via` is that of the last use."""
-        via = ANY if self.address == ANY else self.via
-        return self.service, self.datacenter, self.peer, via, self.tag, self.detail, self.address, self.accessor
+        key: Key = _get_key(self)
+        return (*key[:3], ANY, *key[4:]) if self.address == ANY else key
 
     @property
     def target(self) -> Key:
@@ -251,29 +257,33 @@ def limit(record: Record, now: int, max_shared: int = MAX_SHARED_ENTRIES, count:
     stale = now - _STALE_SECONDS
     services: dict[Key, list[Entry]] = {}
     # Earlier callers keep their entries, so that a flood of tags or addresses cannot replace them. A folded entry comes last.
-    for entry in sorted(record.entries, key=lambda entry: (entry.address == ANY, entry.first)):
-        if entry.last >= oldest:
-            services.setdefault(entry.target, []).append(entry)
+    recent = sorted([entry for entry in record.entries if entry.last >= oldest], key=_get_first)
+    for entry in [each for each in recent if each.address != ANY] + [each for each in recent if each.address == ANY]:
+        services.setdefault(_get_target(entry), []).append(entry)
     known: list[list[Entry]] = []
     others: list[Entry] = []
     for entries in services.values():
-        if any(entry.is_known for entry in entries):
+        if all(map(_is_known, entries)):
+            known.append(entries)
+        elif any(map(_is_known, entries)):
             known.append([entry if entry.is_known else replace(entry, is_known=True) for entry in entries])
         else:
             others += _fold(entries, _MAX_OTHER_NAME_ENTRIES, count)
     # An invented name is seldom repeated later, and a forgotten caller repeats its name.
     others.sort(key=lambda entry: (entry.last < stale, entry.last - entry.first < _REPEAT_SECONDS, -entry.last, entry.key))
-    known.sort(key=lambda entries: (-max(entry.last for entry in entries), entries[0].target))
+    if len(known) > MAX_KNOWN_SERVICES:
+        known.sort(key=lambda entries: (-max(map(_get_last, entries)), _get_target(entries[0])))
     dropped = chain.from_iterable(known[MAX_KNOWN_SERVICES:])
     known = known[:MAX_KNOWN_SERVICES]
     wanted = sorted(
         (entry.first, entry.target)
         for entries in known
+        if len(entries) > OWN_ENTRIES
         for entry in entries[OWN_ENTRIES:MAX_SERVICE_ENTRIES]
         if entry.address != ANY
     )
     shares = Counter(target for _, target in wanted[:max_shared])
-    folded = (_fold(entries, OWN_ENTRIES + shares[entries[0].target], count) for entries in known)
+    folded = [_fold(each, OWN_ENTRIES + shares[each[0].target], count) if len(each) > OWN_ENTRIES else each for each in known]
     return replace(
         record,
         entries=_combine(chain(others[:MAX_OTHER_ENTRIES], *folded), max),
@@ -308,7 +318,7 @@ def _combine(entries: Iterable[Entry], count: Callable[[int, int], int]) -> tupl
     """Return one entry for each key, sorted by it. `count` combines two counts."""
     found: dict[Key, Entry] = {}
     for entry in entries:
-        key = entry.key
+        key = entry.key if entry.address == ANY else _get_key(entry)
         other = found.setdefault(key, entry)
         if other is not entry:
             found[key] = replace(
@@ -320,7 +330,7 @@ def _combine(entries: Iterable[Entry], count: Callable[[int, int], int]) -> tupl
                 is_open=entry.is_open or other.is_open,
                 is_known=entry.is_known or other.is_known,
             )
-    return tuple(found[key] for key in sorted(found))
+    return tuple(map(found.__getitem__, sorted(found)))
 
 
 def _join(periods: Iterable[Period]) -> tuple[Period, ...]:

@@ -43,7 +43,7 @@ from discovery.tasks.response_memory import LimitReached, response_share
 from .http_request import HttpRequest
 from .json_body import DecodeError, Decoder, UnknownField, find_dropped_fields, parse_json, run_decoder
 from .owners import AcquiredLocks
-from .query_string import NO_PARAMS, Params, blocking_options, consistency_options
+from .query_string import NO_PARAMS, QUERY_OPTIONS, blocking_options, consistency_options, parse_params
 from .shared_filters import is_for_other_records
 
 _SHORT_BODY_BYTES: Final = 64 * 1024
@@ -119,8 +119,8 @@ class RequestContext:
     """
 
     __slots__ = (
-        "api", "found", "ignored", "long_replies", "method", "params", "path", "query_result", "request", "server_seconds",
-        "shared", "streaming", "subpath", "warnings",
+        "api", "found", "ignored", "is_sorted", "long_replies", "method", "params", "path", "query_result", "request",
+        "server_seconds", "shared", "streaming", "subpath", "warnings",
     )  # fmt: skip
 
     def __init__(
@@ -141,6 +141,8 @@ class RequestContext:
         self.path = path
         self.subpath = subpath
         self.streaming = False
+        self.is_sorted = False
+        """Whether the servers apply `?near`."""
         self.server_seconds = 0.0
         """Time for which the request has waited for servers."""
         self.long_replies: list[object] = []
@@ -157,7 +159,7 @@ class RequestContext:
         self.warnings: dict[str, None] = {}
         self.ignored: list[str] = []
         """Parameters that would narrow the result, but have had no effect so far. Each one causes a warning."""
-        self.params = Params(query, lists, is_read=self.method == "GET" and not is_added) if query else NO_PARAMS
+        self.params = parse_params(query, lists, is_read=self.method == "GET" and not is_added) if query else NO_PARAMS
 
     # --- Parameters and body -----------------------------------------------------------------------------------------
 
@@ -167,7 +169,7 @@ class RequestContext:
 
     @property
     def token(self) -> str:
-        return self.own_token or self.api.access.tokens.default
+        return (self.own_token if "token" in self.params else self.request.head.token) or self.api.access.tokens.default
 
     @property
     def own_token(self) -> str:
@@ -189,14 +191,15 @@ class RequestContext:
 
     def request_fields(self) -> dict[str, Any]:
         """Return the datacenter and the token, as keyword arguments for an RPC request."""
-        if not self.params:
+        if "dc" not in self.params and "token" not in self.params:
             api = self.api
             return {"datacenter": api.agent.datacenter, "token": self.request.head.token or api.access.tokens.default}
         return {"datacenter": self.datacenter, "token": self.token}
 
     def query_options(self) -> dict[str, Any]:
         """Return the fields of `QueryOptions`. Raises `InvalidRequest` for an invalid parameter."""
-        if not (self.params or self.api.options.discovery_max_stale or "Cache-Control" in self.request.headers):
+        has_options = self.params and not QUERY_OPTIONS.isdisjoint(self.params)
+        if not (has_options or self.api.options.discovery_max_stale or "Cache-Control" in self.request.headers):
             return self.request_fields()
         fields = self.consistency_options() | blocking_options(self.params) | self.request_fields()
         if fields.get("min_query_index"):
@@ -209,7 +212,7 @@ class RequestContext:
 
     def catalog_options(self) -> dict[str, Any]:
         """Return the fields of `query_options`, and the cluster peer of `?peer`, for a method of `PEER_READS`."""
-        return self.query_options() | {"peer_name": self.params.get("peer")} if self.params else self.query_options()
+        return self.query_options() | {"peer_name": self.params.get("peer")} if "peer" in self.params else self.query_options()
 
     def consistency_options(self) -> dict[str, Any]:
         """Return the fields of `QueryOptions` that set the consistency mode and the use of the agent's cache."""
@@ -223,11 +226,11 @@ class RequestContext:
 
         The open-source edition has neither, and the reply must not contain data from outside the requested one.
         """
-        if self.params.get("ns"):
+        if "ns" in self.params and self.params.get("ns"):
             raise InvalidRequest(f'Invalid query parameter: "ns" - {_ENTERPRISE}')
         if self.request.head.namespace:
             raise InvalidRequest(f'Invalid header: "X-Consul-Namespace" - {_ENTERPRISE}')
-        if self.params.get("partition").lower() not in ("", "default"):
+        if "partition" in self.params and self.params.get("partition").lower() not in ("", "default"):
             raise InvalidRequest('Invalid query parameter: "partition" - Partitions are a Consul Enterprise feature')
 
     @property
@@ -402,11 +405,16 @@ class RequestContext:
         self, method: Method[Request, Reply], request: Request
     ) -> WatchedReply[Reply]:
         """Call `method`. Repeat a stale read on the leader if the reply is older than the request allows."""
-        watched = await self.wait_for_servers(self.api.delegate.call_watched(method, request))
-        if isinstance(request, QueryOptions) and isinstance(watched.reply, QueryMeta) and is_too_old(request, watched.reply):
-            # The wait is over. A blocking query could also be answered by the same view of a client agent again.
-            on_leader = replace(request, allow_stale=False, max_stale_duration=0, min_query_index=0)
-            watched = await self.wait_for_servers(self.api.delegate.call_watched(method, on_leader))
+        api = self.api
+        started = api.clock.perf_counter()
+        try:
+            watched = await api.delegate.call_watched(method, request)
+            if isinstance(request, QueryOptions) and isinstance(watched.reply, QueryMeta) and is_too_old(request, watched.reply):
+                # The wait is over. A blocking query could also be answered by the same view of a client agent again.
+                on_leader = replace(request, allow_stale=False, max_stale_duration=0, min_query_index=0)
+                watched = await api.delegate.call_watched(method, on_leader)
+        finally:
+            self.server_seconds += api.clock.perf_counter() - started
         if find_long_lists(watched.reply):
             self.long_replies.append(watched.reply)
         return watched
@@ -457,7 +465,8 @@ class RequestContext:
         """Return `value` as JSON, with translated addresses and the headers of a query. See `raw_query_reply`."""
         if "filter" in self.ignored and type(value) is list:
             value = await self._filter_records(value)
-        value = await self.translate(value)
+        if self.api.options.translate_wan_addrs:
+            value = await self.translate(value)
         reply = raw_query_reply(b"", JSON, meta, consistency=consistency, headers=headers, cache_policy=cache_policy)
         if self.shared is not None and cache_policy is not None:
             return await self._add_shared_body(reply, value)

@@ -1,6 +1,7 @@
 """Query strings, and the conversion of their parameters to the fields of `QueryOptions`. Error texts are those of Consul."""
 
 import re
+from functools import lru_cache
 from typing import Any, Final
 from urllib.parse import quote_plus, unquote_to_bytes
 
@@ -79,6 +80,15 @@ class Params(dict[str, list[str]]):
 
 
 NO_PARAMS: Final = Params()
+QUERY_OPTIONS: Final = frozenset({"stale", "consistent", "cached", "max_stale", "wait", "index"})
+"""Parameters that `consistency_options` and `blocking_options` turn into fields."""
+_SHARED_LENGTH: Final = 256
+_parse_once: Final = lru_cache(maxsize=512)(Params)
+
+
+def parse_params(query: str, lists: tuple[str, ...] | None, *, is_read: bool) -> Params:
+    """Parse a query string like `Params`. Requests with the same short one share the result, so do not change it."""
+    return (_parse_once if len(query) <= _SHARED_LENGTH else Params)(query, lists, is_read=is_read)
 
 
 def _parse_flag(name: str, text: str, is_read: bool) -> tuple[bool, bool | None]:

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import repeat
 from typing import Any, Final, Generic, Never, NoReturn, TypeVar
 
 import msgspec
@@ -80,7 +81,7 @@ class Call[Request](msgspec.Struct, frozen=True):
 
     def sees_all(self, resources: Iterable[str]) -> bool:
         """Return whether the token may read all objects of these resource types, so that a list of them needs no filter."""
-        return all(self.identity.authorizer.allows_all(resource, Access.READ) for resource in resources)
+        return all(map(self.identity.authorizer.allows_all, resources, repeat(READ)))
 
     def mark_filtered[ReplyT: QueryMeta](self, reply: ReplyT) -> ReplyT:
         """Return `reply`, marked as filtered by ACLs."""

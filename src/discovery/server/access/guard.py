@@ -164,7 +164,8 @@ class Guard:
         return Call(identity, request, self._reader, self._requires_key_list, self._members)
 
     async def _check(self, rule: Rule[Any, Any], method: Method[Any, Any], request: Any) -> Call[Any]:
-        call = await self._identify(getattr(request, "token", ""), request)
+        identity = await self._resolver.resolve(getattr(request, "token", ""))
+        call = Call(identity, request, self._reader, self._requires_key_list, self._members)
         if method in PEER_READS and request.peer_name:
             call = call.for_imports()
         reader: Reader[Any] = self._reader.catalog if type(rule) is CatalogRule else self._reader

@@ -115,6 +115,8 @@ class ServerIdentityResolver:
         self._resolved: dict[str, _Resolved] = {}
         self._found: dict[str, _Resolved] = {}
         """Stored tokens that were used since the last ACL change, so that cached responses are served during a long entry."""
+        self._has_replayed = False
+        """Whether this server is in the primary datacenter, and has applied the log that it had at its start."""
         self._unstarted: OrderedSet[_PermissionsWatch] = OrderedSet()
         """Watches that were created during the current entry."""
         self._sweep_at = 0.0
@@ -140,14 +142,18 @@ class ServerIdentityResolver:
     async def resolve(self, secret: str) -> Identity:
         if not self.enabled:
             return EVERYONE
+        secret = secret or ANONYMOUS_SECRET
+        if self._has_replayed and self._find_source() == "own" and (used := self._reader.try_read(self._find_used, secret)):
+            self._duration.observe(0.0)
+            return used
         started = runtime.monotonic()
         try:
-            secret = secret or ANONYMOUS_SECRET
             if self._find_source() in _AT_LEADER:
                 with suppress(NoLeader):
                     return self._identify_reply(await self._ask_leader(secret))
             if self._primary is None:
                 await self._require_state()
+                self._has_replayed = True
                 return await self._reader.read(self._find_stored, secret)
             return await self._reader.read(self._identify_valid, secret, await self.resolve_token(secret))
         finally:
@@ -212,13 +218,16 @@ class ServerIdentityResolver:
             return EVERYONE
         secret = secret or ANONYMOUS_SECRET
         self._require_own_decision(secret)
-        now = self._clock()
-        if (known := self._found.get(secret)) is not None and now < known.expires:
-            self.uses.last_uses[known.token.accessor] = now
-            return known.identity
-        if (identity := self._reader.try_read(self._find_stored, secret)) is None:
+        if (identity := self._find_used(None, secret) or self._reader.try_read(self._find_stored, secret)) is None:
             raise TokenUnknown
         return identity
+
+    def _find_used(self, _store: object, secret: str) -> Identity | None:
+        now = self._clock()
+        if (known := self._found.get(secret)) is None or now >= known.expires:
+            return None
+        self.uses.last_uses[known.token.accessor] = now
+        return known.identity
 
     def _require_own_decision(self, secret: str) -> None:
         primary = self._primary

@@ -225,7 +225,7 @@ class Dispatcher:
             reply = await self.execute_in_group(method, request)
             router = await self._load_router(method) if method in self._partial_reads else None
             if router is None or not router.takes(method, request):
-                return reply if reply.watch is not None else await self._complete(method, request, reply)
+                return reply if reply.watch is not None or method.write else await self._complete(method, request, reply)
         except DiscoveryError as error:
             router = await self._load_router(method) if is_moved(error) else None
             if router is None:
@@ -310,7 +310,7 @@ class Dispatcher:
             raise NoLeader("this server has stopped")
         if getattr(request, "allow_stale", False) and endpoint.allow_stale:
             return await self._execute_stale(method, request)
-        if self._is_query(method) and _waits_in_default_mode(request):
+        if getattr(request, "min_query_index", 0) > 0 and self._is_query(method) and not request.require_consistent:
             return await self._execute_blocking(method, request)
         if self._replica.leader_ready:
             try:
@@ -496,6 +496,15 @@ class Dispatcher:
 
     async def _execute_stale[Reply](self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
         replica = self._replica
+        if replica.freshness.condition.stale_reads != "own" and (forwarded := await self._forward_stale(method, request)):
+            return forwarded
+        reply = await self._execute(self._read, method, request, "stale")
+        # A watch of a frozen state would not fire, so a cache would keep the reply after a leader has returned.
+        return WatchedReply(reply.reply) if replica.freshness.condition.is_frozen else reply
+
+    async def _forward_stale[Reply](self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply] | None:
+        """Forward a stale read because of this server's condition. Return None if its own state may answer after all."""
+        replica = self._replica
         if replica.freshness.condition.stale_reads == "leader":
             # DNS would otherwise deny services that have existed for a long time, and resolvers would cache that.
             try:
@@ -514,9 +523,7 @@ class Dispatcher:
                 raise NoLeader(self._no_leader_reason())
         if replica.freshness.condition.stale_reads in ("leader", "refused"):
             raise NoLeader(self._no_leader_reason())
-        reply = await self._execute(self._read, method, request, "stale")
-        # A watch of a frozen state would not fire, so a cache would keep the reply after a leader has returned.
-        return WatchedReply(reply.reply) if replica.freshness.condition.is_frozen else reply
+        return None
 
     async def _forward_while_frozen[Reply](self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply] | None:
         """Forward a stale read to the leader, because this server's state has stopped following the log.
@@ -708,7 +715,3 @@ class Dispatcher:
 def _is_follower_read(request: Any) -> bool:
     """Return whether a request is a consistent read that does not block. A follower executes such reads itself."""
     return bool(request.require_consistent and not request.min_query_index)
-
-
-def _waits_in_default_mode(request: Any) -> bool:
-    return bool(request.min_query_index > 0 and not request.require_consistent)
