@@ -26,6 +26,8 @@ _HEADER: Final = re.compile(
     r"(?!ACL not found)(?:(?:bearer|basic|digest|token)\s+)?[^\s\"',;)\]}]+",
     re.IGNORECASE,
 )
+_PUNCTUATION: Final = re.compile("[:=,/]|-----")
+"""Each pattern of `hide_credentials` needs one of these."""
 
 _PRIVATE_KEY: Final = re.compile(r"(PRIVATE KEY-----)(?:[A-Za-z0-9+/=\s]|\\[nr])+")
 _KEY_BLOCK: Final = re.compile(r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----.*?(?:-----END [A-Z ]{0,40}-----\s*|\Z)", re.DOTALL)
@@ -112,6 +114,8 @@ def hide_secret_in_path(path: str, hidden: str = HIDDEN) -> str:
 
 def hide_credentials(text: str) -> str:
     """Return `text` without passwords in URLs, private keys, values of `token=` and similar names, and authorization headers."""
+    if not _PUNCTUATION.search(text):
+        return text
     text = _PASSWORD_IN_URL.sub(r"\1***", text)
     text = _API_PATH.sub(lambda path: hide_secret_in_path(path[0]), text)
     text = _ASSIGNED.sub(rf"\1{HIDDEN}", text)

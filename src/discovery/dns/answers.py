@@ -168,10 +168,15 @@ def text_record(name: Name, key: str, value: str, ttl: int) -> Record:
 
     Its text is `key=value` (RFC 1464), or only `value` if `key` begins with `rfc1035-`.
     """
+    return Record(name, TXT, ttl, _encode_text(key, value))
+
+
+@functools.lru_cache(maxsize=MAX_CACHED_NAMES)
+def _encode_text(key: str, value: str) -> tuple[bytes, ...]:
     text = value if key.lower().startswith(_VERBATIM_KEY_PREFIX) else f"{_escape_key(key)}={value.replace('`', '``')}"
     raw = text.encode()
     chunks = [raw[start : start + _MAX_STRING_BYTES] for start in range(0, len(raw), _MAX_STRING_BYTES)] or [b""]
-    return Record(name, TXT, ttl, tuple(bytes((len(chunk),)) + chunk for chunk in chunks))
+    return tuple(bytes((len(chunk),)) + chunk for chunk in chunks)
 
 
 def _escape_key(key: str) -> str:
@@ -183,7 +188,7 @@ def _escape_key(key: str) -> str:
 
 
 def metadata_records(name: Name, node: Node, ttl: int) -> tuple[Record, ...]:
-    return tuple(text_record(name, key, value, ttl) for key, value in (node.meta or {}).items())
+    return tuple([text_record(name, key, value, ttl) for key, value in (node.meta or {}).items()])
 
 
 # --- Nodes -----------------------------------------------------------------------------------------------------------

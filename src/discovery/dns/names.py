@@ -8,6 +8,7 @@ Whether a name exists does not depend on the query type. A name above an existin
 """
 
 from collections.abc import Sequence
+from functools import lru_cache
 from itertools import takewhile
 from typing import Final
 
@@ -126,13 +127,19 @@ class Zones(msgspec.Struct, frozen=True):
 
     def find(self, name: Name) -> Name:
         """Return the innermost zone that contains `name`, or an empty name."""
-        for zone in sorted((self.primary, self.alternative), key=len, reverse=True):
-            if zone and lowercase(name[-len(zone) :]) == lowercase(zone):
+        for zone, folded in _list_zones(self):
+            if lowercase(name[-len(zone) :]) == folded:
                 return zone
         return ()
 
     def has_zone_below(self, name: Name) -> bool:
-        return any(lowercase(zone[1:][-len(name) :]) == lowercase(name) for zone in (self.primary, self.alternative))
+        return any(len(zone) > len(name) and zone[-len(name) :] == lowercase(name) for _, zone in _list_zones(self))
+
+
+@lru_cache(maxsize=16)
+def _list_zones(zones: Zones) -> list[tuple[Name, Name]]:
+    """Return the zones with their names in lower case, the innermost first."""
+    return [(zone, lowercase(zone)) for zone in sorted((zones.primary, zones.alternative), key=len, reverse=True) if zone]
 
 
 def classify(name: Name, zones: Zones) -> Lookup:

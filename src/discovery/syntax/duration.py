@@ -9,6 +9,7 @@ this limit or come from Consul, so code that reads a stored text must decide wha
 
 import re
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any, Final, NewType
 
 Nanoseconds = NewType("Nanoseconds", int)
@@ -46,6 +47,7 @@ class Duration(int):
     __slots__ = ()
 
     @classmethod
+    @lru_cache(maxsize=256)
     def parse(cls, text: str, *, with_days: bool = False) -> Duration:
         """Return the duration that `text` describes. `with_days` adds the unit `d`. Raises `InvalidDuration`."""
         if len(text) > MAX_DURATION_LENGTH:

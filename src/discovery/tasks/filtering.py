@@ -18,7 +18,7 @@ from discovery.model.rpc.requests import (
     ServiceDumpRequest,
 )
 from discovery.syntax.filters.evaluation import compile_filter
-from discovery.tasks import in_batches, load_module
+from discovery.tasks import in_batches, load_module, map_in_batches
 
 
 async def load_parser() -> None:
@@ -35,7 +35,7 @@ async def apply_filter[T](expression: str, record_type: type, items: Sequence[T]
         return list(items)
     await load_parser()
     matches = compile_filter(expression, record_type)
-    return [item async for batch in in_batches(items) for item in batch if matches(item)]
+    return await map_in_batches(lambda batch: list(filter(matches, batch)), items)
 
 
 async def filter_node_services(expression: str, reply: IndexedNodeServices) -> IndexedNodeServices:

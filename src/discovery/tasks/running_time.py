@@ -85,6 +85,10 @@ class Timer:
         """Return the deadline in running time."""
         return self._deadline
 
+    def postpone(self, deadline: float) -> None:
+        """Move the deadline to a later running time. That is cheaper than a new timer."""
+        self._deadline = deadline
+
     def cancel(self) -> None:
         self._handle.cancel()
 

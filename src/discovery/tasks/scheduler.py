@@ -158,7 +158,6 @@ class WorkScheduler:
 
     def __init__(self) -> None:
         self.usage = Usage()
-        self._now = runtime.current().clock.monotonic
         self._waiting: dict[_Queue, deque[tuple[float, asyncio.Future[None]]]] = {}
         """Waiting tasks, each with the time of its arrival."""
         self._due: list[tuple[float, int, _Queue]] = []
@@ -189,7 +188,7 @@ class WorkScheduler:
 
         `is_long` marks long work, which does not get the priority of a client that has used little time.
         """
-        now = self._now()
+        now = runtime.monotonic()
         if self._work_start is None and not (self._waiting or self._left_over):
             return self._is_within_limit(now, is_light=True)
         account = self._account or (client_address.get(), "")
@@ -235,7 +234,7 @@ class WorkScheduler:
 
         Call this method again before returning to the event loop, or the account is also charged for unrelated work.
         """
-        now = self._now()
+        now = runtime.monotonic()
         if self._account is not None and now > self._account_start:
             self.usage.add(self._account, now - self._account_start, now)
         self._account = account

@@ -21,7 +21,7 @@ import re
 import ssl
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 lazy from cryptography import x509
@@ -291,26 +291,29 @@ class Tls:
         """
         if not (self._options.issues_certificates and self._options.verify_incoming):
             return True
-        return not any("/svc/" in uri or "/gateway/mesh/dc/" in uri for uri in _list_names(tls_session, "URI"))
+        return not any(
+            "/svc/" in uri or "/gateway/mesh/dc/" in uri for uri in _list_names(tls_session.getpeercert() or {}, "URI")
+        )
 
     def find_server_refusal(self, tls_session: ssl.SSLObject) -> TlsFailure | None:
         """Return the reason why the peer's certificate cannot belong to a server of this datacenter, or None if it can."""
         name = self.server_name()
-        if self.server_name_setting and name.lower() not in (names := {each.lower() for each in _list_names(tls_session, "DNS")}):
+        certificate = tls_session.getpeercert() or {}
+        if self.server_name_setting and name.lower() not in (names := {each.lower() for each in _list_names(certificate, "DNS")}):
             if (wildcard := _to_wildcard(name)) not in names:
                 return TlsFailure(f"certificate that does not contain the name {name}", self.server_name_setting)
             if wildcard not in (read_dns_names(self.portable.files.get("cert_file", b"")) or ()):
                 return TlsFailure(f"certificate for {wildcard}, a name that this server's own does not have", "cert_file")
         # The files may contain the mesh CA too.
-        has_mesh_identity = any(map(_MESH_IDENTITY.match, _list_names(tls_session, "URI")))
-        if has_mesh_identity or (tls_session.getpeercert() and is_from_added_ca(tls_session)):
+        has_mesh_identity = any(map(_MESH_IDENTITY.match, _list_names(certificate, "URI")))
+        if has_mesh_identity or (certificate and is_from_added_ca(tls_session)):
             return TlsFailure("certificate from the mesh CA, which cannot name a server", "ca_file or ca_path")
         return None
 
 
-def _list_names(tls_session: ssl.SSLObject, kind: str) -> list[str]:
+def _list_names(certificate: dict[str, Any], kind: str) -> list[str]:
     """Return the alternative names of one kind in the peer's certificate."""
-    return [str(name[1]) for name in (tls_session.getpeercert() or {}).get("subjectAltName", ()) if name[0] == kind]
+    return [str(name[1]) for name in certificate.get("subjectAltName", ()) if name[0] == kind]
 
 
 def _server_name(options: TlsOptions, datacenter: str | None = None) -> str:

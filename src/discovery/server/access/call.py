@@ -19,7 +19,7 @@ from discovery.replication.store_reader import StoreReader
 from discovery.state.catalog_state import CatalogState
 from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
-from discovery.tasks import in_batches
+from discovery.tasks import in_batches, map_in_batches
 from discovery.wire import go_msgpack
 
 READ: Final = Access.READ
@@ -205,7 +205,7 @@ def keep[ReplyT: QueryMeta, T](
 
 async def select[T](call: Call[object], items: Sequence[T], is_visible: Callable[[Call[object], T], bool]) -> list[T]:
     """Return the items for which `is_visible` is true. In a long list, pause so that other tasks can run."""
-    return [item async for batch in in_batches(items) for item in batch if is_visible(call, item)]
+    return await map_in_batches(lambda batch: [item for item in batch if is_visible(call, item)], items)
 
 
 async def select_with_store[T](

@@ -310,7 +310,7 @@ class Dispatcher:
             raise NoLeader("this server has stopped")
         if getattr(request, "allow_stale", False) and endpoint.allow_stale:
             return await self._execute_stale(method, request)
-        if getattr(request, "min_query_index", 0) > 0 and self._is_query(method) and not request.require_consistent:
+        if _waits_in_default_mode(request) and self._is_query(method):
             return await self._execute_blocking(method, request)
         if self._replica.leader_ready:
             try:
@@ -715,3 +715,7 @@ class Dispatcher:
 def _is_follower_read(request: Any) -> bool:
     """Return whether a request is a consistent read that does not block. A follower executes such reads itself."""
     return bool(request.require_consistent and not request.min_query_index)
+
+
+def _waits_in_default_mode(request: Any) -> bool:
+    return bool(getattr(request, "min_query_index", 0) > 0 and not getattr(request, "require_consistent", False))

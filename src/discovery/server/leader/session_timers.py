@@ -76,12 +76,14 @@ class SessionTimers:
         ttl = read_session_ttl(session.ttl).seconds
         if ttl <= 0:
             return
-        running = self._timers.pop(session.id, None)
-        if running is not None:
-            running.cancel()
+        now = running_time.now()
         seconds = ttl * _TTL_MULTIPLIER
-        seconds += -(running_time.now() + seconds) % _GRANULARITY_SECONDS
-        self._timers[session.id] = running_time.Timer(seconds, partial(self._expire, session.id))
+        seconds += -(now + seconds) % _GRANULARITY_SECONDS
+        running = self._timers.get(session.id)
+        if running is None:
+            self._timers[session.id] = running_time.Timer(seconds, partial(self._expire, session.id))
+        else:
+            running.postpone(max(running.when(), now + seconds))
 
     def find_expiry(self, session_id: str) -> asyncio.Task[None] | None:
         """Return the task that is destroying an expired session, or None.

@@ -4,6 +4,7 @@ The grammar is that of Consul's documentation. Keywords are not reserved: where 
 a value. Parsing takes linear time.
 """
 
+from functools import lru_cache
 from typing import Final, cast
 
 lazy from lark import UnexpectedCharacters, UnexpectedInput, UnexpectedToken
@@ -13,6 +14,7 @@ from discovery.base.errors import InvalidRequest
 from .expressions import Expression
 
 MAX_LENGTH: Final = 8192
+_CACHED_LENGTH: Final = 256
 MAX_DEPTH: Final = 64
 
 _TERMINALS: Final = {
@@ -34,6 +36,11 @@ def parse_filter(text: str) -> Expression:
     """Parse an expression. Raises `FilterError` with the position of the first syntax error."""
     if len(text) > MAX_LENGTH:
         raise FilterError(f"the expression is longer than {MAX_LENGTH} characters")
+    return _parse(text) if len(text) <= _CACHED_LENGTH else _parse.__wrapped__(text)
+
+
+@lru_cache(maxsize=256)
+def _parse(text: str) -> Expression:
     from .parser import PARSER
 
     try:

@@ -39,7 +39,6 @@ class MultiplexedConnection(Connection):
     def __init__(self, session: yamux.Session, *, keep_alive: float = KEEP_ALIVE_SECONDS) -> None:
         super().__init__()
         self.session = session
-        self._now = runtime.current().clock.monotonic
         self._keep_alive = keep_alive
         self._keep_alive_timer: asyncio.TimerHandle | None = None
         self._pending_ping: int | None = None
@@ -103,7 +102,7 @@ class MultiplexedConnection(Connection):
         self._flush_scheduled = False
         if self.closing:
             return
-        end = self._now() + _SEND_SECONDS
+        end = runtime.monotonic() + _SEND_SECONDS
         for _ in range(_MAX_WRITES):
             if not self._write(control_only=self.congested):
                 break
@@ -113,7 +112,7 @@ class MultiplexedConnection(Connection):
                 return
             if not self.session.has_output:
                 break
-            if self._now() > end:
+            if runtime.monotonic() > end:
                 self.schedule_flush()
                 break
         else:

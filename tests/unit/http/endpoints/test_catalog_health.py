@@ -113,8 +113,16 @@ async def test_nodes_are_selected_by_metadata_and_filter(api: ApiHarness) -> Non
     [("n3", ["n3", "n1", "n2"]), ("N3", ["n3", "n1", "n2"]), ("_agent", ["n3", "n1", "n2"]), ("unknown", ["n1", "n2", "n3"])],
 )
 async def test_nodes_are_sorted_by_distance(api: ApiHarness, near: str, order: list[str]) -> None:
-    nodes = (await api.get(f"/v1/catalog/nodes?near={near}")).json()
+    nodes = (await api.get(f"/v1/catalog/nodes?near={near}&stale")).json()
     assert [node["Node"] for node in nodes] == order
+
+
+@pytest.mark.parametrize("path", ["catalog/nodes", "catalog/service/w", "health/service/w", "health/connect/w"])
+@pytest.mark.parametrize(("query", "datacenter"), [("", "dc1"), ("&consistent", "dc1"), ("&dc=dc2", "dc2")])
+async def test_servers_sort_an_ordinary_read_by_distance(api: ApiHarness, path: str, query: str, datacenter: str) -> None:
+    assert (await api.get(f"/v1/{path}?near=_agent{query}")).status == 200
+    ((_, request),) = api.delegate.calls
+    assert (request.source.datacenter, request.source.node) == (datacenter, "node1")
 
 
 async def test_responses_sorted_by_distance_are_not_cached(api: ApiHarness) -> None:
@@ -215,7 +223,7 @@ async def test_missing_name_in_path_returns_consul_error(api: ApiHarness, target
         ("?passing=true", ["n1", "n3"]),
         ("?passing=false", ["n1", "n2", "n3"]),
         ("?filter=Checks.Status==warning", ["n2"]),
-        ("?near=n3", ["n3", "n1", "n2"]),
+        ("?near=n3&stale", ["n3", "n1", "n2"]),
     ],
 )
 async def test_service_health_is_filtered_and_sorted(api: ApiHarness, query: str, nodes: list[str]) -> None:

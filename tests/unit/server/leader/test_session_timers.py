@@ -58,12 +58,12 @@ async def test_stale_renewal_is_executed_by_the_leader(tmp_path: Path) -> None:
         follower, leader = (await cluster.followers())[0], await cluster.leader()
         session = await create_session(follower, ttl="1h")
         await wait_until(lambda: count_timers(leader) == 1, "the timer")
-        (before,) = leader.server.leader_tasks.sessions._timers.values()
+        (before,) = [timer.when() for timer in leader.server.leader_tasks.sessions._timers.values()]
         # Deadlines are rounded.
         await asyncio.sleep(0.2)
         await renew(follower, session, allow_stale=True)
         (after,) = leader.server.leader_tasks.sessions._timers.values()
-        assert after.when() > before.when()
+        assert after.when() > before
         assert count_timers(follower) == 0
 
 

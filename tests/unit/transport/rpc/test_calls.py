@@ -115,9 +115,10 @@ async def test_error_of_server_does_not_close_connection() -> None:
         assert await pool.call(address, helpers.KVS_APPLY, set_request("k", b""))
 
 
-async def test_forwarded_error_has_consuls_prefix() -> None:
+@pytest.mark.parametrize("text", ["No cluster leader", "rpc error making call: No cluster leader"])
+async def test_forwarded_error_has_consuls_prefix_once(text: str) -> None:
     async def return_remote_error(method: str, request: object) -> object:
-        raise RemoteError("No cluster leader")
+        raise RemoteError(text)
 
     async with start_rpc_server(return_remote_error) as address, open_pool() as pool:
         with pytest.raises(RpcError, match=r"^rpc error making call: No cluster leader$"):
@@ -264,6 +265,28 @@ async def test_timed_out_call_is_cancelled_on_server() -> None:
             await pool.call(address, helpers.KVS_GET, v.KeyRequest(key="blocked"), timeout=0.05)
         assert caught.value.sent
         await store.call_cancelled.wait()
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_each_call_of_a_connection_ends_at_its_own_deadline(seed: int) -> None:
+    clock = asyncio.get_running_loop().time
+
+    async def call(timeout: float) -> float:
+        started = clock()
+        with pytest.raises(NoReply, match="no reply within"):
+            await pool.call(address, helpers.KVS_GET, v.KeyRequest(key="blocked"), timeout=timeout)
+        return clock() - started
+
+    store, rng = Store(), random.Random(seed)
+    async with start_rpc_server(store) as address, open_pool() as pool:
+        assert await pool.call(address, helpers.STATUS_PEERS, v.Empty(), timeout=600) == []
+        patient = asyncio.ensure_future(pool.call(address, helpers.KVS_GET, v.KeyRequest(key="blocked"), timeout=600))
+        timeouts = [rng.uniform(0.01, 0.2) for _ in range(20)]
+        waits = await asyncio.gather(*map(call, timeouts))
+        assert all(wait > timeout - 0.002 for wait, timeout in zip(waits, timeouts, strict=True))
+        assert not patient.done()
+        store.release.set()
+        await patient
 
 
 async def test_closed_connection_cancels_its_calls() -> None:
