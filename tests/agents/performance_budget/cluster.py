@@ -7,6 +7,7 @@ counts. That is the one in which no heartbeat or gossip message happened to be d
 
 import asyncio
 import contextlib
+import math
 import random
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -15,6 +16,7 @@ from typing import Any, Final
 from unittest import mock
 
 from discovery.daemon import server_settings
+from discovery.transport.rpc import server_selection
 from discovery.transport.rpc.server_selection import ServerList
 from tests.framework.virtual.agents import run_virtual_agents
 from tests.robustness.simulation.fleet.fleet import Fleet, Machine, Part
@@ -23,7 +25,12 @@ from .counting import Work, count_work
 
 TOKEN: Final = "00000000-0000-4000-8000-0000000000b1"
 """Token of the application. A management token would skip most checks of permissions."""
-_RULES: Final = 'key_prefix "app/" { policy = "write" } service_prefix "" { policy = "write" } node_prefix "" { policy = "read" }'
+REPETITIONS: Final = range(6)
+_RULES: Final = """
+    key_prefix "app/" { policy = "write" } service_prefix "" { policy = "write" } node_prefix "" { policy = "read" }
+    service_prefix "job" { policy = "write" intentions = "write" } node_prefix "ext" { policy = "write" }
+    session_prefix "" { policy = "write" } query_prefix "" { policy = "read" }
+"""
 _AFTERMATH_SECONDS: Final = 0.02
 """Time after an operation in which the followers apply its write, and watchers send their next queries."""
 _PAUSE_SECONDS: Final = 0.117
@@ -85,6 +92,7 @@ def run_cluster(*, hcl: str = "", server_hcl: str = "", seed: int = 0) -> Iterat
         tempfile.TemporaryDirectory() as directory,
         run_virtual_agents(seed) as back_end,
         mock.patch.multiple(ServerList, update=update_in_order, rebalance=lambda _: None),
+        mock.patch.object(server_selection, "BUSY_REQUESTS", math.inf),
         mock.patch.object(server_settings, "COORDINATE_UPDATE_PERIOD", _COORDINATE_SECONDS),
     ):
         fleet = Fleet(Path(directory), back_end, random.Random(0))
