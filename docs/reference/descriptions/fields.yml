@@ -660,6 +660,10 @@ QueryService:
   ServiceMeta: Metadata that an instance must have.
   Connect: Returns only mesh-capable instances, such as sidecar proxies.
   Peer: Returns instances imported from this cluster peer instead of local ones.
+  Splits: Up to 16 parts of the service that share the lookups. Each execution returns the instances of one part.
+QuerySplit:
+  Tags: Tags that select the part, in addition to those of the query. Prefix a tag with `!` to exclude it.
+  Weight: Relative share of the lookups, from 0 to 65535. A part with weight 0 gets none.
 QueryFailover:
   NearestN: Number of other datacenters to try, nearest first.
   Datacenters: Datacenters to try in order, after the nearest ones.
@@ -674,6 +678,7 @@ QueryExecuteReply:
   Nodes: Matching instances.
   Datacenter: Datacenter that provided the instances.
   Failovers: Number of failover targets that were tried.
+  Splits: With `weighted`, the query's parts whose weight is above 0.
 QueryExplainReply:
   Query: The query that matches the name, with its template filled in.
 

@@ -38,7 +38,7 @@ GROUPED_CAPABILITIES: Final = {
         "etcd", "eread", "gkeys", "ranges", "vault", "subca", "entries", "vip", "proxies", "apigw", "closed", "oidc", "origin",
         "pods", "commands", "history", "edit", "ui", "digest", "delays", "callers", "peering", "rows", "rules", "trust",
     ),
-    "8": ("cas", "copy", "excl", "ext", "lcas", "ld", "split"),
+    "8": ("cas", "copy", "excl", "ext", "lcas", "ld", "set", "split"),
 }  # fmt: skip
 """Names in `CAPABILITIES_TAG` that stand for several capabilities. Only an agent whose tags are too large uses them.
 

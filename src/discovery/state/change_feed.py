@@ -41,11 +41,12 @@ import msgspec
 
 from discovery.base.bounded_map import BoundedMap
 from discovery.base.identifiers import fold
-from discovery.model.authors import Author
+from discovery.model.authors import CLAIMANT_KIND, HOLDER_KIND, Author
 from discovery.model.mesh.virtual_ips import without_virtual_ips
 from discovery.model.query_results import Topic
 from discovery.model.records import PASSING, HealthCheck, Node, NodeService
 from discovery.model.rpc.requests import Change, ChangesRequest
+from discovery.model.snapshot_rows import Claim
 
 from .catalog.services import destination_id
 from .catalog.tables import Key, with_status_time
@@ -263,11 +264,12 @@ class ChangeFeed:
 
     def add_rows(
         self, index: int, time: str, journal: Sequence[tuple[Any, Any, Any]], catalog: Catalog, author: Author | None
-    ) -> Steps[None]:
+    ) -> Steps[bool]:
         """Record the changes of nodes, instances and checks that the command at `index` has made.
 
-        `time` and `journal` are the attributes of `Changes` for that command.
+        `time` and `journal` are the attributes of `Changes` for that command. Return whether it has changed a claim.
         """
+        has_claims = False
         time = time or self.time
         former_nodes: dict[str, Node] | None = None
         for position, (table, key, old) in enumerate(journal):
@@ -284,14 +286,25 @@ class ChangeFeed:
                     self._add_transition(Transition(index, time, node.node, old, new, author))
             elif table is catalog.checks:
                 self._add_check(index, time, key, old, catalog, author)
-            elif table is catalog.claims and (service := catalog.services.rows.get(key)):
-                # Subscribers must get the instance's new mark, although its own rows may be unchanged.
-                self._add(ChangeRecord(index, (SERVICE, *key), (service.service,)))
+            elif table is catalog.claims:
+                self._add_claim(index, time, key, old, catalog)
+                has_claims = True
             elif table is catalog.nodes:
                 node = table.rows.get(key)
                 self._add(ChangeRecord(index, (NODE, key), former_node=old.node if old else ""))
                 if old or node:
                     self._add_transition(Transition(index, time, (node or old).node, old, node, author))
+        return has_claims
+
+    def _add_claim(self, index: int, time: str, key: Key, old: Claim | None, catalog: Catalog) -> None:
+        if service := catalog.services.rows.get(key):
+            # Subscribers must get the instance's new mark, although its own rows may be unchanged.
+            self._add(ChangeRecord(index, (SERVICE, *key), (service.service,)))
+        before = _name_claim(old)
+        after = _name_claim(catalog.claims.rows.get(key))
+        for name in filter(None, (before, after) if before != after else ()):
+            # The servers decide on a claim, so it has no author.
+            self._objects.add([ObjectChange(index, time, name, name == before, name == after, None)], [estimate_texts(name)])
 
     def _add_check(
         self, index: int, time: str, key: Key, old: HealthCheck | None, catalog: Catalog, author: Author | None
@@ -401,6 +414,14 @@ class ChangeFeed:
         """Return the time (RFC 3339) of the KV change at the state index `index`, or an empty text if it is unknown."""
         position = bisect_right(self._key_times, index, key=lambda mark: mark[0])
         return self._key_times[position - 1][1] if position else ""
+
+
+def _name_claim(claim: Claim | None) -> NamedObject | None:
+    """Return the holder of an exclusive name, or another healthy instance, as a named object."""
+    if claim is None or not claim.rank:
+        return None
+    source = f"{claim.service_id} on {claim.node}"
+    return NamedObject(HOLDER_KIND if claim.is_holder else CLAIMANT_KIND, source, claim.service, source)
 
 
 def changes_status(transition: Transition) -> bool:

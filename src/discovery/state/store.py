@@ -318,7 +318,8 @@ class StateStore(CatalogState):
                     results.append(result)
                     # A command may raise its own index.
                     self.index = max(self.index, changes.index)
-                    yield from feed.add_rows(self.index, changes.time, changes.journal, self.catalog, changes.author)
+                    if (yield from feed.add_rows(self.index, changes.time, changes.journal, self.catalog, changes.author)):
+                        changes.topics.append(OBJECTS)
                     has_objects = type(command) not in _WITHOUT_OBJECTS or len(self.sessions.table.rows) != session_count
                     if has_objects and (yield from feed.add_objects(self.index, changes.journal, changes.author)):
                         changes.topics.append(OBJECTS)
