@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import repeat
 from typing import Any, Final, Generic, Never, NoReturn, TypeVar
 
 import msgspec
@@ -18,7 +19,7 @@ from discovery.replication.store_reader import StoreReader
 from discovery.state.catalog_state import CatalogState
 from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
-from discovery.tasks import in_batches
+from discovery.tasks import in_batches, map_in_batches
 from discovery.wire import go_msgpack
 
 READ: Final = Access.READ
@@ -80,7 +81,7 @@ class Call[Request](msgspec.Struct, frozen=True):
 
     def sees_all(self, resources: Iterable[str]) -> bool:
         """Return whether the token may read all objects of these resource types, so that a list of them needs no filter."""
-        return all(self.identity.authorizer.allows_all(resource, Access.READ) for resource in resources)
+        return all(map(self.identity.authorizer.allows_all, resources, repeat(READ)))
 
     def mark_filtered[ReplyT: QueryMeta](self, reply: ReplyT) -> ReplyT:
         """Return `reply`, marked as filtered by ACLs."""
@@ -204,7 +205,7 @@ def keep[ReplyT: QueryMeta, T](
 
 async def select[T](call: Call[object], items: Sequence[T], is_visible: Callable[[Call[object], T], bool]) -> list[T]:
     """Return the items for which `is_visible` is true. In a long list, pause so that other tasks can run."""
-    return [item async for batch in in_batches(items) for item in batch if is_visible(call, item)]
+    return await map_in_batches(lambda batch: [item for item in batch if is_visible(call, item)], items)
 
 
 async def select_with_store[T](
