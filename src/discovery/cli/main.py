@@ -61,7 +61,7 @@ _TASKS: Final = {
     "Register and find services": ("services", "catalog", "query", "callers", "check", "maint", "watch"),
     "Store keys and coordinate processes": ("kv", "lock", "event", "range"),
     "Run an agent": ("agent", "validate", "reload", "join", "leave", "etcd"),
-    "Set up and operate a cluster": ("init", "operator", "snapshot", "force-leave", "peering", "migrate"),
+    "Set up and operate a cluster": ("init", "apply", "operator", "snapshot", "force-leave", "peering", "migrate"),
     "Control access and encryption": ("acl", "login", "logout", "tls", "keygen", "keyring"),
     "Run a service mesh": ("connect", "intention", "config"),
 }

@@ -269,3 +269,22 @@ def test_query_keeps_its_token(rig: Rig, tmp_path: Path) -> None:
     assert "is hidden" in rig.apply(tmp_path, token=token).err
     assert rig.apply(tmp_path).code == 0
     assert [(each["Token"], each["Service"]["Service"]) for each in rig.get(path)] == [(token, "new")]
+
+
+def test_query_keeps_the_traffic_of_its_splits(rig: Rig, tmp_path: Path) -> None:
+    def build(**weights: int) -> list[dict]:
+        return [{"Tags": [tag], "Weight": weight} for tag, weight in weights.items()]
+
+    def apply(**fields: object) -> list[dict]:
+        query = {"Name": "split", "Service": {"Service": "shop", **fields}}
+        assert rig.apply("-prune", write_directory(tmp_path, 'queries = ["split"]', {"queries/a.json": query})).code == 0
+        (stored,) = rig.get(path)
+        assert not stored["Service"]["Tags"]
+        return stored["Service"]["Splits"]
+
+    live = build(blue=90, green=10, old=0)
+    path = "/v1/query/" + rig.http("POST", "/v1/query", {"Name": "split", "Service": {"Service": "shop", "Splits": live}})["ID"]
+    assert (apply(Tags=["blue"]), rig.writes) == (live, [])
+    assert (apply(Splits=build(old=1, green=1, blue=1)), rig.writes) == (live, [])
+    assert (apply(OnlyPassing=True), len(rig.writes)) == (live, 1)
+    assert apply(Splits=build(blue=1, new=5)) == build(blue=90, green=10, new=0)
