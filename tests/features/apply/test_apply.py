@@ -211,6 +211,21 @@ def test_config_entries_are_checked_against_the_cluster(rig: Rig, tmp_path: Path
     assert rig.apply("-prune", root).out.startswith("- config entry service-splitter/chain\n~ config entry service-defaults/")
 
 
+def test_entry_of_kubernetes_is_not_pruned(rig: Rig, tmp_path: Path) -> None:
+    rig.put("/v1/config", intentions("k8s-a", web="allow") | {"Meta": {"external-source": "kubernetes"}})
+    root = write_directory(tmp_path, 'config = ["*/k8s-*"]', {"config/a.json": intentions("k8s-b", hidden="allow")})
+    assert rig.apply("-prune", root).out == "+ config entry service-intentions/k8s-b\nApplied 1 change\n"
+    write_directory(tmp_path, 'config = ["*/k8s-*"]', {"config/a.json": intentions("k8s-b", other="allow")})
+    assert rig.apply("-dry-run", root).code == 2
+
+
+def test_export_works_without_acls_and_mesh(tmp_path: Path) -> None:
+    with run_agent(Agent(tmp_path, "server", "-server", "-bootstrap", "-hcl=connect { enabled = false }")) as agent:
+        agent.put("app/a", b"")
+        assert Rig(agent).apply("-export", "-kv=app", tmp_path / "files", token="").code == 0
+        assert Rig(agent).apply("-dry-run", tmp_path / "files", token="") == (0, "No changes\n", "")
+
+
 def test_node_with_an_agent_is_never_changed(rig: Rig, tmp_path: Path) -> None:
     node = {"Node": "server-db", "Address": "192.0.2.1"}
     result = rig.apply("-prune", write_directory(tmp_path, 'external = ["server*"]', {"external/a.json": node}))
@@ -258,6 +273,16 @@ def test_external_node_keeps_its_runtime_state_in_consul(tmp_path: Path) -> None
         check_external_runtime_state(Rig(agent), tmp_path / "files")
 
 
+@pytest.mark.long
+@needs("consul")
+@pytest.mark.processes("other programs")
+def test_list_that_consul_unwraps_is_no_difference(tmp_path: Path) -> None:
+    entry = {"Kind": "proxy-defaults", "Name": "global", "Config": {"envoy_stats_tags": ["team=blue"]}}
+    root = write_directory(tmp_path / "files", 'config = ["*"]', {"config/a.json": entry})
+    with run_agent(ConsulAgent(tmp_path, "server", *FLAGS)) as agent:
+        assert [Rig(agent).apply(*flags, root).code for flags in ((), ("-dry-run",))] == [0, 0]
+
+
 def test_query_keeps_its_token(rig: Rig, tmp_path: Path) -> None:
     token = rig.create_token("queries", 'query_prefix "" { policy = "write" }')
     query = {"Name": "lent", "Service": {"Service": "old"}}
@@ -266,6 +291,7 @@ def test_query_keeps_its_token(rig: Rig, tmp_path: Path) -> None:
     assert token not in (tmp_path / "queries/lent.json").read_text()
     assert [rig.apply("-dry-run", tmp_path, **each).code for each in ({}, {"token": token})] == [0, 0]
     write_directory(tmp_path, 'queries = ["lent"]', {"queries/lent.json": query | {"Service": {"Service": "new"}}})
+    assert rig.apply("-dry-run", tmp_path, token=token).code == 2
     assert "is hidden" in rig.apply(tmp_path, token=token).err
     assert rig.apply(tmp_path).code == 0
     assert [(each["Token"], each["Service"]["Service"]) for each in rig.get(path)] == [(token, "new")]

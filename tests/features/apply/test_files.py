@@ -93,6 +93,7 @@ def test_special_files_and_names_are_errors(root: Path) -> None:
         ("policies/shop-a.hcl", 'servce "a" { policy = "read" }', 'unknown resource "servce"'),
         ("policies/shop-a.hcl", 'service "a" { policy = "raed" }', "raed"),
         ("policies/shop-a.json", {"Name": "shop-a"}, "has no rules"),
+        ("policies/shop-web.json", '{"Name": "shop-web"', "failed to parse"),
         ("policies/shop-a.txt", "", "unknown extension"),
         ("policies/shop-a copy.hcl", "", "invalid Name"),
         ("policies/SHOP-web.hcl", "", "also defines"),

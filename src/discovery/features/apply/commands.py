@@ -1,6 +1,7 @@
 """`apply`: compares a directory with the cluster, and writes the differences."""
 
 import os
+import signal
 import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -42,7 +43,7 @@ def _run(args: Arguments) -> int:
     with Progress("Reading files"):
         directory = read_directory(root)
         if args.flag("validate"):
-            _validate(_compare(directory, {}), directory.scope, None)
+            _validate(_compare(directory, {}), directory.scope, None, is_preview=True)
     if args.flag("validate"):
         print("Configuration is valid!")
         return 0
@@ -55,7 +56,8 @@ def _apply(args: Arguments, directory: Directory) -> int:
         found = _compare(directory, _read_cluster(cluster, directory.scope, progress))
         ignored = {Effect.SKIP} if args.flag("prune") else {Effect.SKIP, Effect.DELETE}
         progress.activity = "Validating changes"
-        changes = _validate([change for change in found if change.effect not in ignored], directory.scope, cluster)
+        changes = [change for change in found if change.effect not in ignored]
+        changes = _validate(changes, directory.scope, cluster, is_preview=args.flag("dry-run"))
         keys = [change for change in changes if change.kind == KEYS.name]
         parts = list(KEYS.split(cluster, keys)) if keys else []
     if len(parts) > 1 and not args.flag("in-parts"):
@@ -68,7 +70,9 @@ def _apply(args: Arguments, directory: Directory) -> int:
         lines = list(format_change(change, shows_values=args.flag("show-values")))
         lines[0] += " (needs -prune)" if change.effect is Effect.DELETE and not args.flag("prune") else ""
         print(*lines, sep="\n")
-    counts: Counter[Effect] = Counter(change.effect for change in (found if args.flag("dry-run") else changes) if change.effect is not Effect.SKIP)
+    counts: Counter[Effect] = Counter(
+        change.effect for change in (found if args.flag("dry-run") else changes) if change.effect is not Effect.SKIP
+    )
     summary = ", ".join(f"{counts[effect]} to {verb}" for effect, verb in _VERBS.items() if counts[effect])
     if args.flag("dry-run"):
         print(f"Dry run: {summary}" if counts else "No changes")
@@ -115,12 +119,12 @@ def _rank(change: Change) -> tuple[int, ...]:
     return (Stage.KEYS, 1) if change.kind == KEYS.name else (Stage.DELETION, -list(KINDS).index(change.kind))
 
 
-def _validate(changes: list[Change], scope: Scope, cluster: Cluster | None) -> list[Change]:
+def _validate(changes: list[Change], scope: Scope, cluster: Cluster | None, *, is_preview: bool) -> list[Change]:
     """Return the changes in the order in which to make them. Raises `CommandError` with all problems."""
     problems = []
     for change in (each for each in changes if each.new is not None):
         try:
-            KINDS[change.kind].validate(change, is_offline=cluster is None)
+            KINDS[change.kind].validate(change, is_preview=is_preview)
         except INVALID as error:
             problems.append(f"{change.file}: {error}")
     refuse(problems)
@@ -148,7 +152,8 @@ def _execute(cluster: Cluster, steps: Sequence[Sequence[Change]]) -> None:
                 place = describe(step[0]) + (f" and the {len(step) - 1} after it" if len(step) > 1 else "")
                 raise CommandError(
                     f"Error! Stopped at the {place}: {reason}\n"
-                    f"The {done} of {total} changes before it were made. To make the rest, run the command again."
+                    f"{done} of {total} changes were made before it. To make the rest, run the command again.",
+                    128 + signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1,
                 ) from None
             done += len(step)
             progress.advance(len(step))

@@ -4,6 +4,7 @@
 policy may have both, so that its rules stay readable if it has a description.
 """
 
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from http import HTTPStatus
@@ -26,12 +27,13 @@ from discovery.server.access.tokens import check_name, complete_role
 from discovery.syntax.user_files import decode_text
 from discovery.validation.sizes import require_sizes
 
-from .base import INVALID, Conflict, Kind, convert, create_store, decode_body, normalize, parse_file, select, warn, without
+from .base import Conflict, Kind, convert, create_store, decode_body, normalize, parse_file, select, warn, without
 
 _BUILTIN_IDS: Final = {policy.id for policy in BUILTIN_POLICIES}
 _SYSTEM_NAMES: Final = {GLOBAL_MANAGEMENT.name, REPLICATION_POLICY.name, *(policy.name for policy in INITIAL_POLICIES.values())}
 _OWN: Final = "the token of this command has it"
 _ROLE_LISTS: Final = ("Policies", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies")
+_NAME_FIELD: Final = re.compile(rb'(?im)^[^#\n]*\bname"?\s*[:=]\s*"')
 _EMPTY_ACL: Final = create_store().acl
 
 
@@ -66,10 +68,8 @@ class Policies(_AclKind):
     noun = "policy"
 
     def decode(self, file: str, data: bytes) -> Iterable[Document]:
-        # Rules have a syntax of their own, whose parser reports any mistake later.
-        fields: Document = {}
-        with suppress(*INVALID):
-            fields = parse_file(file, data) if b"name" in data.lower() else {}
+        # Rules have a syntax of their own, so only files that seem to have a name go to this parser.
+        fields = parse_file(file, data) if _NAME_FIELD.search(data) else {}
         if "name" not in map(str.lower, fields):
             return [{"Name": file.partition("/")[2].rpartition(".")[0], "Rules": decode_text(file, data)}]
         document = _normalize_policy(decode_body(fields, AclPolicy))
@@ -84,7 +84,7 @@ class Policies(_AclKind):
         # A file with only rules says nothing about the other fields. Without its `Datacenters`, a policy would apply everywhere.
         return without(stored, "Rules") | wanted
 
-    def validate(self, change: Change, /, *, is_offline: bool) -> None:
+    def validate(self, change: Change, /, *, is_preview: bool) -> None:
         assert change.new is not None
         if "Rules" not in change.new:
             raise InvalidRequest(f"the policy has no rules. Add the field Rules, or the file policies/{change.name}.hcl.")
@@ -93,7 +93,7 @@ class Policies(_AclKind):
         require_sizes(policy)
         if ignored := parse(policy.rules).ignored:
             raise InvalidRequest("; ".join(ignored))
-        for warning in find_warnings(policy.rules) if is_offline else ():
+        for warning in find_warnings(policy.rules) if is_preview else ():
             warn(change.file, warning)
 
     def find_problems(
@@ -132,7 +132,7 @@ class Policies(_AclKind):
     def export(self, document: Document) -> Iterator[tuple[str, Document | bytes]]:
         name = document["Name"]
         # The name of the file is that of the policy, so it must be one that all file systems keep.
-        if not is_portable(f"{name}.hcl") or name.endswith("/"):
+        if "/" in name or not is_portable(f"{name}.hcl"):
             yield name, document
             return
         yield f"{name}.hcl", document["Rules"].encode()
@@ -173,7 +173,7 @@ class Roles(_AclKind):
         is_same = list(map(fold, _list_policies(wanted))) == list(map(fold, _list_policies(stored)))
         return wanted | select(stored, "Policies") if is_same else wanted
 
-    def validate(self, change: Change, /, *, is_offline: bool) -> None:
+    def validate(self, change: Change, /, *, is_preview: bool) -> None:
         role = convert(change.new or {}, AclRole)
         require_sizes(role)
         complete_role(_EMPTY_ACL, replace(role, policies=None))

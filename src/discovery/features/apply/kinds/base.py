@@ -51,8 +51,8 @@ class Kind(Rules, ABC):
         raise InvalidRequest(f'{first.file} also defines the {self.noun} "{self.get_name(first.document)}". Remove one of them.')
 
     @abstractmethod
-    def validate(self, change: Change, /, *, is_offline: bool) -> None:
-        """Raise one of `INVALID` if the servers would reject `change.new`. Offline, it may have masks instead of secrets."""
+    def validate(self, change: Change, /, *, is_preview: bool) -> None:
+        """Raise one of `INVALID` if the servers would reject `change.new`. A preview may have masks instead of secrets."""
 
     def find_problems(
         self, _changes: list[Change], _scope: Mapping[str, Sequence[str]], _cluster: Cluster | None, /

@@ -19,7 +19,9 @@ from discovery.features.mesh.entries.stored import to_document
 from discovery.features.mesh.entry_body import decode_entry
 from discovery.features.mesh.schema import ConfigEntryChange
 from discovery.features.mesh.state import State as MeshState
+from discovery.model.agentless import KUBERNETES_SOURCE
 from discovery.model.mesh.config_entries import PROTOCOL_KINDS, SERVICE_INTENTIONS, WILDCARD
+from discovery.model.records import EXTERNAL_SOURCE
 from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.state.config_entries import hide_private_key
 from discovery.state.store import StateStore
@@ -45,11 +47,14 @@ class ConfigEntries(Kind):
     def unmask(self, document: Document, other: Document, /) -> Document:
         return document | select(other, "PrivateKey") if document.get("PrivateKey") == HIDDEN else document
 
-    def validate(self, change: Change, /, *, is_offline: bool) -> None:
+    def preserve(self, wanted: Document, stored: Document, /) -> Document:
+        return stored if _unwrap_lists(wanted) == _unwrap_lists(stored) else wanted
+
+    def validate(self, change: Change, /, *, is_preview: bool) -> None:
         entry = change.new or {}
         if not entry.get("Name"):
             raise InvalidRequest("Name is required")
-        if not (is_offline and entry.get("PrivateKey") == HIDDEN):
+        if not (is_preview and entry.get("PrivateKey") == HIDDEN):
             normalize_config_entry(entry["Kind"], entry["Name"], entry)
 
     def rank(self, change: Change, /) -> tuple[int, ...]:
@@ -106,7 +111,9 @@ class ConfigEntries(Kind):
             if any(f"{kind}/".startswith(start) or start.startswith(f"{kind}/") for start in map(fold, starts)):
                 with _ignore_unknown_kind():
                     rows += cluster.read(f"/v1/config/{kind}") or ()
-        return (Stored(_normalize_entry(row), row["ModifyIndex"]) for row in rows if row)
+        for row in filter(None, rows):
+            has_controller = (row.get("Meta") or {}).get(EXTERNAL_SOURCE) == KUBERNETES_SOURCE
+            yield Stored(_normalize_entry(row), row["ModifyIndex"], protection="Kubernetes manages it" if has_controller else "")
 
     def write(self, cluster: Cluster, old: Stored | None, new: Document | None, /) -> None:
         params = {"cas": old.modify_index if old else 0}
@@ -143,6 +150,13 @@ def _normalize_entry(entry: Mapping[str, Any]) -> Document:
         # An invalid entry may be stored. `validate` reports the error if it is to be written.
         document = normalize(convert(normalize_config_entry(kind, document.get("Name", ""), document)[1], KINDS[kind]))
     return without(document, "Status")
+
+
+def _unwrap_lists(value: Any) -> Any:
+    """Replace each list that has one item by that item, as Consul does in fields without a schema, such as `Config`."""
+    if isinstance(value, list):
+        return _unwrap_lists(value[0]) if len(value) == 1 else list(map(_unwrap_lists, value))
+    return {name: _unwrap_lists(item) for name, item in value.items()} if isinstance(value, dict) else value
 
 
 def _identify_source(source: Document) -> tuple[str, ...]:

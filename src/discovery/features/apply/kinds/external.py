@@ -97,7 +97,7 @@ class ExternalNodes(Kind):
     def keep_parts(self, wanted: Document, stored: Document, /) -> Document:
         return wanted | {field: stored[field] | wanted[field] for field in _PARTS}
 
-    def validate(self, change: Change, /, *, is_offline: bool) -> None:
+    def validate(self, change: Change, /, *, is_preview: bool) -> None:
         store = create_store()
         for body in _list_registrations(change.new or {}):
             request = convert(body, RegisterRequest)
@@ -112,10 +112,10 @@ class ExternalNodes(Kind):
             for check in request.checks or ():
                 if is_reserved(check.check_id):
                     raise InvalidRequest(f'Check ID "{check.check_id}" is reserved for agents. Choose another ID.')
-                if is_masked(check.definition) and not is_offline:
+                if is_masked(check.definition) and not is_preview:
                     raise InvalidRequest(f'the check "{check.check_id}" has a hidden credential. Set the real value.')
             list(store.catalog.register(request))
-            for warning in find_catalog_warnings(request) if is_offline else ():
+            for warning in find_catalog_warnings(request) if is_preview else ():
                 warn(change.file, warning)
 
     def read(self, cluster: Cluster, patterns: Sequence[str], /) -> Iterator[Stored]:

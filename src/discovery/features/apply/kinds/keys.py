@@ -50,10 +50,10 @@ class Keys(Kind):
             return [_build_document(each.key, each.flags, each.value or b"") for each in parse_entries(decode_json(file, data))]
         return [_build_document(file.partition("/")[2], 0, data)]
 
-    def validate(self, change: Change, /, *, is_offline: bool) -> None:
+    def validate(self, change: Change, /, *, is_preview: bool) -> None:
         if "\0" in change.name:
             raise InvalidRequest("the name of a key must not contain NUL")
-        if is_offline and _is_large(change):
+        if is_preview and _is_large(change):
             warn(change.file, f'the value of "{change.name}" is larger than the default of limits.kv_max_value_size')
 
     def read(self, cluster: Cluster, patterns: Sequence[str], /) -> Iterator[Stored]:
@@ -125,7 +125,7 @@ def _fits(client: Client, keys: Sequence[KeyChange]) -> bool:
     except StatusError as error:
         if error.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE or error.kind is ErrorKind.ACROSS_KEY_GROUPS:
             return False
-        # A key that does not exist yet fails the read.
-        if error.status != HTTPStatus.CONFLICT:
+        # A key that does not exist yet fails the read, and `allow_write_http_from` rejects even this request of a dry run.
+        if error.status not in (HTTPStatus.CONFLICT, HTTPStatus.FORBIDDEN):
             raise
     return True

@@ -41,11 +41,11 @@ class Queries(Kind):
         tags = [tag for tag in service.get("Tags", ()) if fold(tag) not in moved or tag in stored["Service"].get("Tags", ())]
         return wanted | {"Service": without(service, "Tags") | {"Splits": splits} | ({"Tags": tags} if tags else {})}
 
-    def validate(self, change: Change, /, *, is_offline: bool) -> None:
+    def validate(self, change: Change, /, *, is_preview: bool) -> None:
         query = convert(change.new or {}, PreparedQuery)
         if query.session:
             raise InvalidRequest("a query with a Session is deleted with that session. Remove the field.")
-        if query.token == MASK and not is_offline:
+        if query.token == MASK and not is_preview:
             raise InvalidRequest("the Token of the query is hidden. Use a token with acl:write, or set the secret in the file.")
         require_sizes(query)
         _validate_query(replace(query, token=""))
