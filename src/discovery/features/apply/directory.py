@@ -71,7 +71,7 @@ def read_directory(root: Path) -> Directory:
                     try:
                         _add_file(kind, file, data, scope.get(kind.name, ()), objects[kind.name])
                     except INVALID as error:
-                        problems.append(f"{file}: {error}")
+                        problems.append(f"{file}: {str(error).removeprefix(f'{file}: ').replace(f' parse {file}:', ' parse:')}")
             elif not is_ignored(entry.name) and (similar := difflib.get_close_matches(entry.name.lower(), CONTENT, 1, 0.85)):
                 problems.append(f'{entry.name} would be ignored. If it has objects, rename it to "{similar[0]}".')
     except OSError as error:

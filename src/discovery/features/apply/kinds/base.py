@@ -105,6 +105,12 @@ def translate_conflict() -> Iterator[None]:
         raise (Conflict(reason) if find_kind(reason) is ErrorKind.INDEX_STALE else RequestError(reason)) from None
 
 
+def require_addressable(name: str) -> None:
+    """Raise `InvalidRequest` for a name that the HTTP API rejects, because a URL cannot have it."""
+    if "\0" in name or {".", ".."} & set(name.split("/")):
+        raise InvalidRequest(f'invalid name "{name}": choose one without NUL, and without "." or ".." between slashes')
+
+
 def create_store() -> StateStore:
     """Return an empty state for the servers' validators."""
     return StateStore(_SCHEMA)

@@ -27,7 +27,7 @@ from discovery.state.config_entries import hide_private_key
 from discovery.state.store import StateStore
 from discovery.validation.problems import refuse_added
 
-from .base import INVALID, Conflict, Kind, convert, create_store, normalize, parse_file, select, without
+from .base import INVALID, Conflict, Kind, convert, create_store, normalize, parse_file, require_addressable, select, without
 
 _COMPUTED: Final = ("Precedence", "LegacyID", "LegacyMeta", "LegacyCreateTime", "LegacyUpdateTime")
 _SOURCE_DEFAULTS: Final = (("Type", "consul"), ("Namespace", "default"), ("Partition", "default"))
@@ -54,6 +54,7 @@ class ConfigEntries(Kind):
         entry = change.new or {}
         if not entry.get("Name"):
             raise InvalidRequest("Name is required")
+        require_addressable(entry["Name"])
         if not (is_preview and entry.get("PrivateKey") == HIDDEN):
             normalize_config_entry(entry["Kind"], entry["Name"], entry)
 

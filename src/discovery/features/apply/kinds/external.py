@@ -37,7 +37,19 @@ from discovery.state.catalog.services import with_defaults
 from discovery.validation.check_fields import find_catalog_warnings
 from discovery.validation.sizes import require_sizes
 
-from .base import Kind, convert, create_store, decode_body, normalize, parse_file, select, translate_conflict, warn, without
+from .base import (
+    Kind,
+    convert,
+    create_store,
+    decode_body,
+    normalize,
+    parse_file,
+    require_addressable,
+    select,
+    translate_conflict,
+    warn,
+    without,
+)
 
 _NODE_FIELDS: Final = ("Node", "Address", "TaggedAddresses", "NodeMeta", "Locality")
 _PARTS: Final = ("Services", "Checks")
@@ -105,11 +117,14 @@ class ExternalNodes(Kind):
                 raise InvalidRequest("Node and Address are required")
             if is_registered_by_agent(request.node_meta) or has_controller(Node(meta=request.node_meta)):
                 raise InvalidRequest("NodeMeta marks the node as one of an agent or of Kubernetes. Remove that key.")
+            require_addressable(f"{request.node}/{request.service.service if request.service else ''}")
             require_sizes(request)
             refuse_imported(request.service, *request.checks or ())
             if refusal := judge_registration(store, request.node, request.service):
                 raise InvalidRequest(refusal)
             for check in request.checks or ():
+                if not check.check_id:
+                    raise InvalidRequest("each check needs a Name or a CheckID")
                 if is_reserved(check.check_id):
                     raise InvalidRequest(f'Check ID "{check.check_id}" is reserved for agents. Choose another ID.')
                 if is_masked(check.definition) and not is_preview:

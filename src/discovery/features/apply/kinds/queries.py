@@ -13,7 +13,7 @@ from discovery.model.records import PreparedQuery
 from discovery.server.endpoints.prepared_queries import _validate_query
 from discovery.validation.sizes import require_sizes
 
-from .base import Kind, convert, create_store, decode_body, normalize, parse_file, select, without
+from .base import Kind, convert, create_store, decode_body, normalize, parse_file, require_addressable, select, without
 
 
 class Queries(Kind):
@@ -43,6 +43,9 @@ class Queries(Kind):
 
     def validate(self, change: Change, /, *, is_preview: bool) -> None:
         query = convert(change.new or {}, PreparedQuery)
+        if not (query.name or query.template.type):
+            raise InvalidRequest("Name is required")
+        require_addressable(query.name)
         if query.session:
             raise InvalidRequest("a query with a Session is deleted with that session. Remove the field.")
         if query.token == MASK and not is_preview:
