@@ -59,14 +59,8 @@ class Application:
         """Register the services `NAME-0`, `NAME-1`, ... on each of the nodes `ext-NAME-0`, `ext-NAME-1`, ..."""
         names = [f"ext-{self.name}-{number}" for number in range(nodes)]
         for number, node in enumerate(names):
-            steps: list[object] = [
-                {
-                    "Node": {
-                        "Verb": "set",
-                        "Node": {"Node": node, "Address": f"127.200.0.{number + 1}", "Meta": {"zone": f"z{number % 2}"}},
-                    }
-                }
-            ]
+            fields = {"Node": node, "Address": f"127.200.0.{number + 1}", "Meta": {"zone": f"z{number % 2}"}}
+            steps: list[object] = [{"Node": {"Verb": "set", "Node": fields}}]
             for name in (f"{self.name}-{each}" for each in range(services)):
                 service = {"ID": name, "Service": name, "Port": 80, "Tags": ["v1", "http"], "Meta": {"version": "1"}}
                 check = {

@@ -1,7 +1,7 @@
 """The rules by which the leader admits a change of a config entry or an intention. The store checks none of them.
 
 To loosen or tighten a rule, change `list_rules` or a function that it calls. `rules.py` has already checked the form of the
-request, which needs no stored data.
+request, which needs no stored data. A rule may read only what `scopes.py` allows.
 """
 
 from collections.abc import Iterator
@@ -16,6 +16,7 @@ from discovery.validation.problems import refuse_added
 from .intention_problems import find_intention_problems, find_other_spelling, find_source_problems, find_unmet_requirements
 from .limits import Rule, compare_chains, compare_gateways, compare_protections, compare_sizes, compare_sources
 from .problems import find_entry_problems, find_listener_mismatches
+from .scopes import find_scope as find_scope
 
 
 def list_rules(state: MeshState, request: ConfigEntryRequest | IntentionRequest) -> Iterator[Rule]:

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable
+from functools import cache
 from typing import Any, Final
 
 from discovery.base.errors import InvalidRequest, RequestFailed
@@ -15,6 +16,7 @@ HTTP_METHODS: Final = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "CONNECT
 _ACRONYMS: Final = frozenset({"ca", "ip", "json", "jwks", "jwt", "kb", "sds", "sni", "url"})
 
 
+@cache
 def _to_api_name(field: str) -> str:
     return "".join(word.upper() if word in _ACRONYMS else go_name(word) for word in field.split("_"))
 

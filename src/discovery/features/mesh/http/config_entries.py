@@ -1,6 +1,5 @@
 """`/v1/config` and `/v1/config-entries`: central config entries."""
 
-import asyncio
 import hashlib
 from functools import cache
 from typing import Any, Final
@@ -11,6 +10,7 @@ from discovery.base.errors import InvalidRequest, NotFound
 from discovery.features.mesh import entry_body
 from discovery.features.mesh.entries import defaults, routing
 from discovery.features.mesh.entries.kinds import KINDS
+from discovery.features.mesh.entry_threads import compute_for
 from discovery.features.mesh.schema import (
     CONFIG_ENTRY_APPLY,
     CONFIG_ENTRY_LIST,
@@ -43,7 +43,7 @@ _HASH_BYTES: Final = 6
 async def decode_entry(body: bytes) -> dict[str, Any]:
     """Return an entry with the field names and types of the API. Raises `InvalidRequest`."""
     try:
-        return await asyncio.to_thread(entry_body.decode_entry, body)
+        return await compute_for(body, entry_body.decode_entry, body)
     except DecodeError as error:
         raise InvalidRequest(f"Request decoding failed: {error}") from None
 
@@ -81,7 +81,7 @@ async def _read_change(context: RequestContext, operation: str) -> ConfigEntryRe
     entry = await decode_entry(await context.read_body())
     context.require_addressable(entry["Name"])
     if operation == "upsert":
-        context.warn(await asyncio.to_thread(list, find_gaps(entry["Kind"], entry)))
+        context.warn(await compute_for(entry, list, find_gaps(entry["Kind"], entry)))
     return ConfigEntryRequest(op=operation, kind=entry["Kind"], name=entry["Name"], entry=entry, **context.request_fields())
 
 

@@ -1,6 +1,5 @@
 """Endpoints for config entries, discovery chains and intentions. The error texts are Consul's."""
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Never
@@ -17,6 +16,7 @@ from discovery.features.mesh import schema
 from discovery.features.mesh.ca.identity import trust_domain
 from discovery.features.mesh.chains.compiler import NO_TRUST_DOMAIN
 from discovery.features.mesh.chains.records import Chain, ChainOverrides
+from discovery.features.mesh.entry_threads import compute_for
 from discovery.features.mesh.leader.entry_replication import EntryReplicator
 from discovery.features.mesh.leader.entry_writer import EntryWriter
 from discovery.features.mesh.leader.primary import PrimaryDatacenter
@@ -141,7 +141,7 @@ async def _write_intention(server: ServerContext, writer: EntryWriter, request: 
         # An unknown ID needs no permission, so it must not reach the log.
         await server.dispatcher.wait_until_readable()
         await server.reader.read(lambda store: store.feature(MeshState).intentions.require_existing(intention.id, "delete"))
-    result = await writer.write(await asyncio.to_thread(_validate_intention, normalize, request))
+    result = await writer.write(await compute_for(request.intention, _validate_intention, normalize, request))
     for hook in server.hooks.after_mesh_write:
         await hook()
     return result
@@ -163,7 +163,7 @@ async def _prepare_entry_change(server: ServerContext, request: r.ConfigEntryReq
         return schema.ConfigEntryChange(replace(request, token="", name=name))
     normalize = await _load_normalize()
     stored = await server.reader.read(lambda store: store.config_entries.find(request.kind, request.name))
-    name, entry = await asyncio.to_thread(normalize, request.kind, request.name, request.entry or {}, stored)
+    name, entry = await compute_for(request.entry, normalize, request.kind, request.name, request.entry or {}, stored)
     return schema.ConfigEntryChange(replace(request, token="", name=name, entry=entry))
 
 

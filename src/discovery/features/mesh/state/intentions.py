@@ -35,6 +35,8 @@ _SOURCE_FIELDS: Final = {
     "Permissions": "Permissions", "Description": "Description",
 }  # fmt: skip
 """Fields of an intention, by the fields of a source in an entry."""
+_EXACT_PARTS: Final = {(True, True): 0, (True, False): 0, (False, True): 1, (False, False): 2}
+"""Number of parts of a service's name before its first wildcard, by whether its namespace and its name are wildcards."""
 
 ServiceName = tuple[str, str]
 """Namespace and name."""
@@ -58,8 +60,8 @@ def _list_local_sources(entry: ConfigEntry) -> list[str]:
 
 def pair_key(intention: Intention) -> ServicePair:
     return (
-        _fold_service(_source(intention)),
-        _fold_service(_destination(intention)),
+        (fold(intention.source_ns), fold(intention.source_name)),
+        (fold(intention.destination_ns), fold(intention.destination_name)),
         intention.source_peer,
         intention.source_sameness_group,
     )
@@ -357,13 +359,16 @@ def _covers(pattern: ServiceName, service: ServiceName) -> bool:
 
 def with_defaults(intention: Intention) -> Intention:
     """Fill in the defaults and the precedence."""
-    completed = replace(
+    return replace(
         intention,
         source_ns=intention.source_ns or _NAMESPACE,
         destination_ns=intention.destination_ns or _NAMESPACE,
         source_type=intention.source_type or SOURCE_TYPE,
+        # From 1 (only wildcards) to 9 (no wildcards). The destination counts more than the source.
+        precedence=1
+        + _EXACT_PARTS[intention.source_ns == WILDCARD, intention.source_name == WILDCARD]
+        + 3 * _EXACT_PARTS[intention.destination_ns == WILDCARD, intention.destination_name == WILDCARD],
     )
-    return replace(completed, precedence=_precedence(completed))
 
 
 def _complete(intention: Intention) -> Intention:
@@ -372,19 +377,6 @@ def _complete(intention: Intention) -> Intention:
     content = replace(completed, created_at="", updated_at="", hash=b"", create_index=0, modify_index=0)
     encoded = msgspec.msgpack.encode(content, order="deterministic")
     return replace(completed, hash=hashlib.blake2b(encoded, digest_size=32).digest())
-
-
-def _precedence(intention: Intention) -> int:
-    """Return the precedence, from 1 (only wildcards) to 9 (no wildcards). The destination counts more than the source."""
-    destination = _count_exact_parts(intention.destination_ns, intention.destination_name)
-    source = _count_exact_parts(intention.source_ns, intention.source_name)
-    return 3 * destination + source + 1
-
-
-def _count_exact_parts(namespace: str, name: str) -> int:
-    if namespace == WILDCARD:
-        return 0
-    return 1 if name == WILDCARD else 2
 
 
 def _describe(intention: Intention) -> str:

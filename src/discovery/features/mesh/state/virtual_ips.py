@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from discovery.base.errors import InvalidRequest
 from discovery.base.identifiers import fold, parse_ip
 from discovery.features.mesh.schema import VIRTUAL_NETWORK, VirtualIpChange, VirtualIpCursor
-from discovery.model.mesh.config_entries import SERVICE_INTENTIONS, WILDCARD
+from discovery.model.mesh.config_entries import SERVICE_INTENTIONS, WILDCARD, ConfigEntry
 from discovery.model.mesh.service_kinds import CONNECT_PROXY, TERMINATING_GATEWAY
 from discovery.model.mesh.virtual_ips import VirtualIp, virtual_ip_key
 from discovery.model.query_results import QueryResult
@@ -260,9 +260,12 @@ def _notice_instance(pending: dict[str, None], _key: object, old: NodeService | 
             pending[name] = None
 
 
-def _notice_entry(pending: dict[str, None], gateways: set[str], key: tuple[str, str], _old: object, _new: object) -> None:
+def _notice_entry(
+    pending: dict[str, None], gateways: set[str], key: tuple[str, str], old: ConfigEntry | None, new: ConfigEntry | None
+) -> None:
     kind, name = key
     if kind == TERMINATING_GATEWAY:
         gateways.add(name)
-    elif kind in _ENTRY_KINDS:
+    elif kind in _ENTRY_KINDS and (old is None or new is None or old.get("Name") != new.get("Name")):
+        # Only the existence and the spelling of such an entry matter.
         pending[name] = None
