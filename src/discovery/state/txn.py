@@ -33,6 +33,7 @@ from .kv import KVStore
 from .lookup import validate_node_id
 
 _KV_READS: Final = frozenset({"get", "get-or-empty", "get-tree", "check-index", "check-session", "check-not-exists"})
+_KEY_READS: Final = _KV_READS.difference(TREE_VERBS)
 _WITH_VALUE: Final = ("get", "get-or-empty")
 """Verbs on single keys whose result has the value."""
 _DELETIONS: Final = ("delete", "delete-cas")
@@ -66,7 +67,7 @@ class Txn(msgspec.Struct, frozen=True):
         errors = _validate_all(ops)
         key_ops = [op.kv for op in ops if op.kv is not None and op.kv.verb not in TREE_VERBS]
         if not errors and len(key_ops) == len(ops) <= _MAX_KEYS_AT_ONCE:
-            return self._write_keys(key_ops)
+            return self._execute_keys(key_ops)
         parts: list[Chunks[TxnResult]] = []
         for number, op in enumerate(ops if not errors else ()):
             try:
@@ -86,6 +87,11 @@ class Txn(msgspec.Struct, frozen=True):
             for key_op in (op.kv for op in ops if op.kv is not None):
                 owner.check_read(key_op.dir_ent.key, is_tree=key_op.verb in TREE_VERBS)
         errors = _validate_all(ops)
+        key_ops = [
+            op.kv for op in ops if op.kv is not None and op.kv.verb in _KEY_READS and not (op.node or op.service or op.check)
+        ]
+        if not errors and len(key_ops) == len(ops) <= _MAX_KEYS_AT_ONCE:
+            return self._execute_keys(key_ops)
         parts: list[Chunks[TxnResult]] = []
         for number, op in enumerate(ops if not errors else ()):
             try:
@@ -94,8 +100,8 @@ class Txn(msgspec.Struct, frozen=True):
                 errors.append(TxnError(op_index=number, what=error.text))
         return TxnOutcome(errors, iter(()) if errors else chain.from_iterable(parts))
 
-    def _write_keys(self, ops: Sequence[TxnKVOp]) -> TxnOutcome:
-        """Execute operations on single keys like `write`, but without pauses, whose overhead would equal the work itself."""
+    def _execute_keys(self, ops: Sequence[TxnKVOp]) -> TxnOutcome:
+        """Execute operations on single keys, without the pauses and generators whose overhead would equal the work itself."""
         errors: list[TxnError] = []
         entries: list[DirEntry | None] = []
         for number, op in enumerate(ops):
@@ -154,6 +160,10 @@ class Txn(msgspec.Struct, frozen=True):
         kv = self.kv
         if verb == "set":
             return kv.set(given.key, given.value, given.flags)
+        if verb in _WITH_VALUE:
+            if (entry := kv.rows.get(given.key)) is None and verb == "get":
+                raise InvalidRequest(f'key "{given.key}" doesn\'t exist')
+            return DirEntry(key=given.key) if entry is None else entry
         if verb == "cas":
             entry = kv.cas(given.key, given.value, given.flags, given.modify_index)
             return _require_found(entry, f'failed to set key "{given.key}", index is stale')
@@ -165,7 +175,7 @@ class Txn(msgspec.Struct, frozen=True):
             problem = f'failed to unlock key "{given.key}", lock isn\'t held, or is held by another session'
             return _require_found(entry, problem)
         if verb in _KV_READS:
-            return self._kv_read(verb, given)
+            return self._kv_check(verb, given)
         self._kv_delete(verb, given)
         return None
 
@@ -177,16 +187,12 @@ class Txn(msgspec.Struct, frozen=True):
         else:
             raise InvalidRequest(f'unknown KV verb "{verb}"')
 
-    def _kv_read(self, verb: str, given: DirEntry) -> DirEntry | None:
+    def _kv_check(self, verb: str, given: DirEntry) -> DirEntry | None:
         key = given.key
         entry = self.kv.rows.get(key)
         if verb == "check-not-exists":
             _require(entry is None, f'key "{key}" exists')
             return None
-        if verb == "get":
-            return _require_found(entry, f'key "{key}" doesn\'t exist')
-        if verb == "get-or-empty":
-            return entry if entry is not None else DirEntry(key=key)
         if verb == "check-index":
             entry = _require_found(entry, f'failed to check index, key "{key}" doesn\'t exist')
             numbers = f"current modify index {entry.modify_index} != {given.modify_index}"
@@ -262,23 +268,19 @@ def _check_catalog_verb[R: (Node, NodeService, HealthCheck)](
 
 
 def _validate_all(ops: Sequence[TxnOp]) -> list[TxnError]:
+    """Reject the operations without a valid key for their table. As in Consul, this happens before any is executed."""
     errors: list[TxnError] = []
     for number, op in enumerate(ops):
         try:
-            _validate(op)
+            if op.kv is not None:
+                if not op.kv.dir_ent.key and op.kv.verb != "delete-tree":
+                    raise InvalidRequest("Must provide key")
+            elif op.node is not None and op.node.verb != "get":
+                _require(bool(op.node.node.node), "Must provide node")
+                validate_node_id(op.node.node.id)
         except RequestFailed as error:
             errors.append(TxnError(op_index=number, what=error.text))
     return errors
-
-
-def _validate(op: TxnOp) -> None:
-    """Reject an operation without a valid key for its table. As in Consul, this happens before any is executed."""
-    if op.kv is not None:
-        if not op.kv.dir_ent.key and op.kv.verb != "delete-tree":
-            raise InvalidRequest("Must provide key")
-    elif op.node is not None and op.node.verb != "get":
-        _require(bool(op.node.node.node), "Must provide node")
-        validate_node_id(op.node.node.id)
 
 
 def _require(condition: bool, problem: str) -> None:

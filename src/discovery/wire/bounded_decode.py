@@ -8,6 +8,7 @@ registrations of a bulk request, in chunks. The caller lets other tasks run betw
 from collections.abc import Generator, Hashable
 from typing import Any, Final, NamedTuple, NoReturn, cast
 
+import msgpack
 import msgspec
 
 from discovery.base.limits import MAX_ELEMENTS, MAX_NESTING
@@ -63,6 +64,8 @@ _LENGTH_WIDTHS: Final = {0xD9: 1, 0xDA: 2, 0xDB: 4, 0xC4: 1, 0xC5: 2, 0xC6: 4, 0
 _EXTENSIONS: Final = (0xC7, 0xC8, 0xC9)
 _CONTAINER_STARTS: Final = bytes((*range(0x80, 0xA0), *range(0xDC, 0xE0)))
 _IS_CONTAINER_START: Final = bytes(byte in _CONTAINER_STARTS for byte in range(256))
+_OUTER_LISTS: Final = b"\x91" * (1024 - _MAX_DEPTH)
+"""Beginnings of nested lists. msgpack has a fixed limit of 1,024 levels, of which these leave `_MAX_DEPTH` to a request."""
 
 
 def is_simple(data: bytes) -> bool:
@@ -70,11 +73,26 @@ def is_simple(data: bytes) -> bool:
     return len(data) <= _SMALL_BYTES and data.translate(_IS_CONTAINER_START).count(1) <= _MAX_DEPTH
 
 
+def _is_one_step(data: bytes) -> bool:
+    """Return whether a request is certainly within all limits, and short enough for one step, without a loop in Python."""
+    if len(data) > _SMALL_BYTES or data.translate(_IS_CONTAINER_START).count(1) > _CONTAINERS_PER_STEP:
+        return False
+    scanner = msgpack.Unpacker(max_buffer_size=len(_OUTER_LISTS) + len(data))
+    scanner.feed(_OUTER_LISTS + data)
+    try:
+        scanner.skip()
+    except msgpack.UnpackException, ValueError:
+        return False
+    return True
+
+
 def decode_in_steps[T](data: bytes, value_type: type[T], limits: Limits = REQUEST) -> Generator[None, None, T]:
     """Decode one object of the given type, and return it. Other tasks may run between the steps.
 
     Raises `go_msgpack.DecodeError` if the object is invalid, exceeds `limits` or is nested too deeply.
     """
+    if _is_one_step(data):
+        return go_msgpack.decode(data, value_type)
     scanner = _Scanner(data, limits)
     long_list = yield from scanner.find_long_list()
     if long_list is None:
@@ -210,11 +228,12 @@ class _Scanner:
                     # The data of an extension follows its type.
                     start = position + 1 + width + (first in _EXTENSIONS)
                     position = start + int.from_bytes(data[position + 1 : position + 1 + width], "big")
-                elif _is_map(first) or _is_list(first):
+                elif _IS_CONTAINER_START[first]:
                     outer.append(remaining)
                     remaining, position = self._read_item_count(position)
                     containers += 1
-                    self._check_part(values + remaining, containers)
+                    if values + remaining > _PART.values or containers > _PART.containers:
+                        self._check_part(values + remaining, containers)
                     if len(outer) > _MAX_DEPTH:
                         _refuse(f"it is nested more than {_MAX_DEPTH} levels deep")
                 else:

@@ -99,7 +99,8 @@ def may_be_unsupported(body: bytes, *, reads_peers: bool = False) -> bool:
 
     This test costs much less than decoding the request again. `reads_peers` says that the method supports `PeerName`.
     """
-    return any(key in body and use.search(body) and not (reads_peers and key == _PEER_NAME) for key, use in _USES.items())
+    used = [key for key in filter(body.__contains__, _USES) if _USES[key].search(body)]
+    return bool(used) and not (reads_peers and used == [_PEER_NAME])
 
 
 def refuse_unsupported(value: object, record_type: object) -> None:

@@ -112,6 +112,14 @@ def test_deeply_nested_request_is_refused(levels: int, opening: bytes) -> None:
         run(bounded_decode.decode_in_steps(data, ConfigEntryRequest))
 
 
+@pytest.mark.parametrize("innermost", [b"\xc0", b"\x90"])
+@pytest.mark.parametrize("opening", [b"\x91", b"\x81\xa1a"])
+def test_check_in_c_accepts_no_deeper_request_than_the_scanner(opening: bytes, innermost: bytes) -> None:
+    """The check depends on msgpack's own limit, which an upgrade could change."""
+    accepted = [levels for levels in range(100) if bounded_decode._is_one_step(opening * levels + innermost)]
+    assert accepted == list(range(73 if innermost == b"\xc0" else 72))
+
+
 def test_usual_requests_are_decoded_at_once() -> None:
     for method in METHODS.values():
         assert bounded_decode.is_simple(go_msgpack.encode(method.request_type())), method

@@ -1,12 +1,22 @@
 """`/v1/txn`: transactions."""
 
+from collections.abc import Sequence
 from itertools import pairwise
+from operator import attrgetter
 from typing import ClassVar, Final
 
 from discovery.base.errors import InvalidRequest, TooLarge
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, documented
 from discovery.http.request.context import RequestContext
-from discovery.http.request.json_body import CATALOG_RULES, DecodeError, Decoder, find_dropped_fields, parse_json, run_decoder
+from discovery.http.request.json_body import (
+    CATALOG_RULES,
+    DecodeError,
+    Decoder,
+    find_dropped_fields,
+    may_name_dropped_field,
+    parse_json,
+    run_decoder,
+)
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, Record
@@ -27,7 +37,7 @@ from discovery.model.rpc.requests import (
 )
 from discovery.syntax.field_names import always, null
 from discovery.syntax.go_text import go_quote
-from discovery.tasks import find_long_lists, in_batches
+from discovery.tasks import find_long_lists, map_in_batches
 from discovery.validation.check_fields import find_catalog_check_warnings, find_catalog_service_warnings
 from discovery.validation.dns_names import find_address_warnings, find_name_warnings
 from discovery.validation.unsupported_fields import find_service_gaps
@@ -40,6 +50,7 @@ from .unclean_keys import is_stored
 MAX_OPERATIONS: Final = 128
 _KV_WRITES: Final = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
 _CREATING: Final = ("set", "cas")
+_get_check: Final = attrgetter("check")
 _ERROR_PREFIX: Final = "Failed to parse body: "
 _TOO_LARGE: Final = (
     "Request body({size} bytes) too large, max size: {limit} bytes. "
@@ -92,6 +103,7 @@ class TxnReadReply(MetaInBody, frozen=True):
 
 
 _operation: Final = Decoder(Operation, CATALOG_RULES)
+_operations: Final = Decoder(list[Operation], CATALOG_RULES)
 
 
 @documented(
@@ -107,7 +119,7 @@ async def apply(context: RequestContext) -> Reply:
     if len(decoded) > MAX_OPERATIONS and (len(decoded) > 2 * MAX_OPERATIONS or _count(decoded) > MAX_OPERATIONS):
         raise TooLarge(f"Transaction contains too many operations ({len(decoded)} > {MAX_OPERATIONS})")
     operations = [converted for item in decoded if (converted := _convert(item, options.limits.kv_max_value_size)) is not None]
-    if any(_is_write(operation) for operation in operations):
+    if _has_write(operations):
         context.warn(warnings)
         for operation in operations:
             await _require_addressable(context, operation)
@@ -187,19 +199,25 @@ async def _read(context: RequestContext, operations: list[TxnOp]) -> Reply:
 async def _convert_results(reply: TxnResponse | TxnReadResponse) -> list[TxnResult] | None:
     if reply.errors:
         return None
-    return [_nullify_lists(result) async for batch in in_batches(reply.results or ()) for result in batch]
+    return await map_in_batches(_nullify_lists, reply.results or ())
 
 
-def _nullify_lists(result: TxnResult) -> TxnResult:
-    if result.service is not None:
-        return TxnResult(service=nullify_service_lists(result.service))
-    if result.check is not None:
-        return TxnResult(check=nullify_check_lists(result.check))
-    return result
+def _nullify_lists(results: Sequence[TxnResult]) -> list[TxnResult]:
+    shown = list(results)
+    for position, result in enumerate(results):
+        if result.service is not None:
+            shown[position] = TxnResult(service=nullify_service_lists(result.service))
+        elif result.check is not None:
+            shown[position] = TxnResult(check=nullify_check_lists(result.check))
+    return shown
 
 
 def _decode(body: bytes) -> tuple[list[Operation], list[str]]:
     """Decode the operations of a transaction. Also return warnings about fields in the body that have no effect."""
+    # Only an operation on a check has such fields, but a key may well contain one of their names.
+    operations = _operations.decode_plain(body)
+    if operations is not None and not (any(map(_get_check, operations)) and may_name_dropped_field(body)):
+        return operations, []
     try:
         value = parse_json(body)
         if value is None:
@@ -214,8 +232,11 @@ def _decode(body: bytes) -> tuple[list[Operation], list[str]]:
 
 def _convert(operation: Operation, max_value_size: int) -> TxnOp | None:
     """Convert an operation to its RPC form. Return None if it is empty."""
-    if operation.kv is not None:
-        return _convert_kv(operation.kv, max_value_size)
+    if (kv := operation.kv) is not None:
+        if kv.value is not None and len(kv.value) > max_value_size:
+            raise TooLarge(f'Value for key "{kv.key}" is too large ({len(kv.value)} > {max_value_size} bytes)')
+        entry = DirEntry(key=kv.key, value=kv.value or None, flags=kv.flags, session=kv.session, modify_index=kv.index)
+        return TxnOp(kv=TxnKVOp(verb=kv.verb, dir_ent=entry))
     if operation.node is not None:
         return TxnOp(node=TxnNodeOp(verb=operation.node.verb, node=operation.node.node))
     if (service := operation.service) is not None:
@@ -225,26 +246,13 @@ def _convert(operation: Operation, max_value_size: int) -> TxnOp | None:
     return None
 
 
-def _convert_kv(operation: KVOperation, max_value_size: int) -> TxnOp:
-    value = operation.value
-    if value is not None and len(value) > max_value_size:
-        raise TooLarge(f'Value for key "{operation.key}" is too large ({len(value)} > {max_value_size} bytes)')
-    entry = DirEntry(
-        key=operation.key,
-        value=value or None,
-        flags=operation.flags,
-        session=operation.session,
-        modify_index=operation.index,
-    )
-    return TxnOp(kv=TxnKVOp(verb=operation.verb, dir_ent=entry))
-
-
-def _is_write(operation: TxnOp) -> bool:
+def _has_write(operations: list[TxnOp]) -> bool:
     """Return whether an operation changes data. The result for an unknown verb does not matter, because servers reject it."""
-    if operation.kv is not None:
-        return operation.kv.verb in _KV_WRITES
-    other = operation.node or operation.service or operation.check
-    return other is not None and other.verb != "get"
+    for operation in operations:
+        other = operation.node or operation.service or operation.check
+        if (operation.kv is not None and operation.kv.verb in _KV_WRITES) or (other is not None and other.verb != "get"):
+            return True
+    return False
 
 
 ROUTES: Final = (Route("/v1/txn", {"PUT": apply}, server_decides),)

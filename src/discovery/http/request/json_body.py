@@ -2,6 +2,9 @@
 
 The rules: the case of field names does not matter, unknown fields are an error, `null` is the zero value, durations are text or
 nanoseconds, bytes are base64, and data after the JSON value is ignored. The converter of each record type is built only once.
+
+Most bodies are *plain*: they need none of these rules, so msgspec decodes them without a Python call for each value. The
+converters get all other bodies, and word every error.
 """
 
 import asyncio
@@ -11,8 +14,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import cache, cached_property
 from itertools import accumulate
 from operator import sub
-from types import NoneType, UnionType
-from typing import Any, Final, Union, get_args, get_origin
+from types import GenericAlias, NoneType, UnionType
+from typing import Annotated, Any, Final, Union, get_args, get_origin
 
 import msgspec
 
@@ -129,6 +132,19 @@ _DROPPED_FIELDS: Final = {
     **dict.fromkeys(("switchedby", "receivedby", "isreturning"), "only agents set it"),
     "token": "send the token in the header X-Consul-Token",
 }
+_DROPPED_NAMES: Final = (*map(str.encode, _DROPPED_FIELDS), b"\\u")
+"""Names of `_DROPPED_FIELDS` in a body in lower case. An escape sequence could hide any of them."""
+_PLAIN_TYPES: Final[Mapping[Any, Any]] = {
+    str: str,
+    bool: bool,
+    bytes: bytes,
+    int: Annotated[int, msgspec.Meta(ge=-_MAX_INT, le=_MAX_INT)],
+    # The converter rounds larger numbers, and treats an optional duration of zero as missing.
+    Nanoseconds: Annotated[int, msgspec.Meta(ge=0, le=2**53)],
+    Duration: Annotated[str, msgspec.Meta(pattern="^[1-9]")],
+    Timestamp: str,
+}
+"""Plain values of the basic types."""
 
 
 class Decoder[T]:
@@ -146,14 +162,69 @@ class Decoder[T]:
         """
         return _ConverterBuilder(self._rules).build(self._record_type)
 
+    @cached_property
+    def _plain_decoders(self) -> tuple[msgspec.json.Decoder[Any], msgspec.json.Decoder[T]]:
+        """Decoder that accepts only plain bodies, and decoder that creates the records."""
+        return (
+            msgspec.json.Decoder(_define_plain_type(self._record_type, self._rules, ())),
+            msgspec.json.Decoder(self._record_type, dec_hook=lambda kind, value: _BASIC_CONVERTERS[kind](value, "")),
+        )
+
+    def decode_plain(self, body: bytes) -> T | None:
+        """Return the result of `decode` if the body is plain, and otherwise None."""
+        if len(body) > _LONG_BODY_BYTES:
+            # It may have too many values, and msgspec would not let other threads run.
+            return None
+        check, create = self._plain_decoders
+        try:
+            check.decode(body)
+            return create.decode(body)
+        except msgspec.DecodeError, UnicodeDecodeError:
+            return None
+
     def decode(self, body: bytes) -> T:
         """Decode a JSON body. Raises `DecodeError`."""
-        return self.convert(parse_json(body))
+        result = self.decode_plain(body)
+        return self.convert(parse_json(body)) if result is None else result
+
+    def decode_for_catalog(self, body: bytes) -> tuple[T, list[str]]:
+        """Decode a write to the catalog like `decode`. Also return the warnings of `find_dropped_fields`."""
+        if not may_name_dropped_field(body) and (result := self.decode_plain(body)) is not None:
+            return result, []
+        return self.convert(value := parse_json(body)), list(find_dropped_fields(value))
 
     def convert(self, value: Any) -> T:
         """Convert a parsed JSON value. Raises `DecodeError`."""
         result: T = self._convert(value, "")
         return result
+
+
+def _define_plain_type(kind: Any, rules: Mapping[type, FieldRules], outer: tuple[type, ...], min_length: int = 0) -> Any:
+    """Return a type that allows only those values of `kind` for which msgspec and the converters have the same result.
+
+    `outer` lists the enclosing record types. `min_length` applies to a list or map.
+    """
+    origin = get_origin(kind)
+    if (inner := unwrap_optional(kind)) is not kind:
+        return _define_plain_type(inner, rules, outer, min_length) | None
+    if origin is list:
+        element = _define_plain_type(get_args(kind)[0], rules, outer)
+        return Annotated[GenericAlias(list, element), msgspec.Meta(min_length=min_length, max_length=MAX_ELEMENTS)]
+    if origin is dict:
+        element = _define_plain_type(get_args(kind)[1], rules, outer)
+        return Annotated[GenericAlias(dict, (str, element)), msgspec.Meta(min_length=min_length)]
+    if not isinstance(kind, type) or not issubclass(kind, msgspec.Struct) or kind in outer:
+        # A value of any other type, such as one that may be nested without a limit, is plain only if it is null.
+        return _PLAIN_TYPES.get(kind, NoneType)
+    fields = []
+    for field in msgspec.structs.fields(kind):
+        if field.name in _UNSIGNED_FIELDS and field.type is int:
+            plain = Annotated[int, msgspec.Meta(ge=0, le=_MAX_INT)]
+        else:
+            plain = _define_plain_type(field.type, rules, (*outer, kind), int(field.default is None))
+        if field.name not in rules.get(kind, _NO_RULES).hidden:
+            fields.append((field.name, plain, msgspec.field(default=None, name=field.encode_name)))
+    return msgspec.defstruct(kind.__name__, fields, forbid_unknown_fields=True, gc=False)
 
 
 class _ConverterBuilder:
@@ -225,6 +296,11 @@ def find_unknown_fields(value: Any, kind: Any, rules: Mapping[type, FieldRules],
     elif get_origin(kind) is dict and type(value) is dict:
         for key, item in value.items():
             yield from find_unknown_fields(item, get_args(kind)[1], rules, f"{path}[{key}]")
+
+
+def may_name_dropped_field(body: bytes) -> bool:
+    """Return whether `find_dropped_fields` could find anything in this body, provided that it is plain."""
+    return len(body) > _LONG_BODY_BYTES or any(map(body.lower().__contains__, _DROPPED_NAMES))
 
 
 def find_dropped_fields(value: Any) -> Iterator[str]:

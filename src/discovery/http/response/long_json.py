@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import astuple
 
 from discovery.model.records import CheckServiceNode, Record
 from discovery.model.rpc.requests import NodeInfo
@@ -23,6 +24,8 @@ _CHECKS_PER_ROW: Final = 4
 """Number of checks that count as one row of an instance, so that a usual instance is a single row."""
 _NESTED: Final = (NodeInfo, CheckServiceNode)
 """Types of list items that can have many rows themselves."""
+_COLLECTIONS: Final = (list, dict)
+_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 _PART_BYTES: Final = 256 * 1024
 """Approximate size of the parts."""
 _MAX_HELD_BYTES: Final = 32 << 20
@@ -92,21 +95,31 @@ def is_long(value: Any) -> bool:
 
 def _count_rows(value: Any) -> int:
     """Return the approximate number of rows in `value`. Counting stops early once it is clear that the value is long."""
-    if type(value) is list:
+    kind = type(value)
+    if kind is list:
         if len(value) > _MAX_ROWS or not value or type(value[0]) not in _NESTED:
             return len(value)
-        return sum(map(_count_rows, value))
-    if type(value) is dict:
-        return len(value) if len(value) > _MAX_ROWS else sum(map(_count_rows, value.values()))
-    if type(value) is CheckServiceNode:
+        rows = 0
+        parts = value
+    elif kind is dict:
+        if len(value) > _MAX_ROWS or _SCALARS.issuperset(map(type, value.values())):
+            return len(value)
+        rows = 0
+        parts = value.values()
+    elif kind is CheckServiceNode:
         return 1 + len(value.checks or ()) // _CHECKS_PER_ROW
-    if isinstance(value, Record):
-        return 1 + sum(_count_rows(getattr(value, name)) for name in _collection_fields(value))
-    return 1
+    else:
+        rows = 1
+        parts = [part for part in astuple(value) if type(part) in _COLLECTIONS and part] if isinstance(value, Record) else ()
+    for part in parts:
+        if rows > _MAX_ROWS:
+            break
+        rows += _count_rows(part)
+    return rows
 
 
 def _collection_fields(record: Record) -> list[str]:
-    return [name for name in record.__struct_fields__ if type(getattr(record, name)) in (list, dict)]
+    return [name for name in record.__struct_fields__ if type(getattr(record, name)) in _COLLECTIONS]
 
 
 # --- Parts -----------------------------------------------------------------------------------------------------------
@@ -114,7 +127,7 @@ def _collection_fields(record: Record) -> list[str]:
 
 
 def _encode(value: Any, depth: int | None) -> Iterator[bytes]:
-    if not is_long(value):
+    if _count_rows(value) <= _MAX_ROWS:
         yield _format(to_json(value), depth)
     elif type(value) is list:
         yield from _encode_items(value, depth)

@@ -7,6 +7,9 @@ A key such as `app//prod/db` needs the permission for `app/prod/db` too. While i
 read it instead of `app/prod/db`, so a token that is denied `app/prod/` must not be able to create it.
 """
 
+from collections.abc import Sequence
+from itertools import takewhile
+from operator import eq
 from typing import Final
 
 from discovery.acl.identity import PermissionDenied
@@ -28,10 +31,25 @@ _DELETIONS: Final = ("delete", "delete-cas")
 _MAX_UNKNOWN_ID_LENGTH: Final = 256
 """Maximum length of the service ID in a deregistration marker for an instance that is not in the catalog."""
 _MAX_CLOCK_ERROR_SECONDS: Final = 3600
+_KEYS_FOR_ONE_CHECK: Final = range(4, 16_384)
+"""Numbers of keys for which `sees_common_prefix` pays. It visits all rules of the token, and all keys without a pause."""
 
 
 def sees_key(store: StateStore, call: Call[object], key: str) -> bool:
     return call.allows(KEY, READ, key) or _owns_marker(store, call, key)
+
+
+def sees_common_prefix(call: Call[object], keys: Sequence[str]) -> bool:
+    """Return whether one check shows that the token may read everything that begins with one of `keys`.
+
+    If it does not, the caller must check each key. Report mode always needs that, because it records each permission.
+    """
+    authorizer = call.identity.authorizer
+    if len(keys) not in _KEYS_FOR_ONE_CHECK or authorizer.actual is not authorizer:
+        return False
+    first = min(keys)
+    length = sum(takewhile(bool, map(eq, first, max(keys))))
+    return authorizer.allows_tree(READ, first[:length])
 
 
 def _owns_marker(store: StateStore, call: Call[object], key: str) -> bool:
@@ -170,6 +188,8 @@ def may_hide_below(call: Call[object], prefix: str) -> bool | None:
 async def filter_entries(call: Call[object], reply: r.IndexedDirEntries) -> r.IndexedDirEntries:
     if not reply.entries or call.identity.authorizer.allows_all(KEY, READ):
         return reply
+    if sees_common_prefix(call, [entry.key for entry in reply.entries[: _KEYS_FOR_ONE_CHECK.stop]]):
+        return reply
     visible = await select_with_store(call, reply.entries, sees_entry)
     return reply if len(visible) == len(reply.entries) else call.mark_filtered(replace(reply, entries=visible or None))
 
@@ -189,7 +209,7 @@ async def filter_keys(call: Call[r.KeyListRequest], reply: r.IndexedKeyList) -> 
     request = call.request
     if not reply.keys or call.identity.authorizer.allows_all(KEY, READ):
         return reply
-    visible = await select_with_store(call, reply.keys, sees_key)
+    visible = reply.keys if sees_common_prefix(call, reply.keys) else await select_with_store(call, reply.keys, sees_key)
     is_complete = len(visible) == len(reply.keys)
     if request.seperator:
         visible = await _cut_keys(visible, request.prefix, request.seperator)

@@ -15,7 +15,7 @@ from discovery.tasks import in_batches
 from .call import Call, after_write, select_with_store
 from .catalog_reads import sees_node, sees_service
 from .catalog_writes import create_rules, require_node_change
-from .keys import require_key_read, require_key_write, require_list, require_tree_write, sees_key
+from .keys import require_key_read, require_key_write, require_list, require_tree_write, sees_common_prefix, sees_key
 
 _GETS: Final = ("get", "get-or-empty")
 _DELETES: Final = ("delete", "delete-cas")
@@ -36,6 +36,8 @@ def _find_errors(store: StateStore, call: Call[r.TxnRequest | r.TxnReadRequest])
     errors: list[r.TxnError] = []
     rules = create_rules(store, call)
     for number, op in enumerate(call.request.ops):
+        if op.kv is not None and op.kv.verb in _GETS:
+            continue
         yield
         try:
             _check(store, call, op, rules)
@@ -65,11 +67,20 @@ def _check_key(store: StateStore, call: Call[object], op: r.TxnKVOp) -> None:
         require_tree_write(store, call, key)
     elif op.verb in _KEY_CHECKS:
         require_key_read(store, call, key)
-    elif op.verb not in _GETS:
+    else:
         require_key_write(store, call, op.verb, op.dir_ent, is_in_transaction=True)
 
 
+def _sees_all_results(call: Call[r.TxnRequest | r.TxnReadRequest]) -> bool:
+    """Return whether a transaction has only keys, and one check shows that the token may read them all."""
+    ops = call.request.ops
+    keys = [op.kv.dir_ent.key for op in ops if op.kv is not None]
+    return len(keys) == len(ops) and sees_common_prefix(call, keys)
+
+
 async def filter_results(call: Call[r.TxnRequest], reply: r.TxnResponse) -> r.TxnResponse:
+    if _sees_all_results(call):
+        return reply
     with after_write():
         visible = await select_with_store(call, reply.results or (), _sees_result)
     shown = await _protect_results(call, visible)
@@ -77,6 +88,8 @@ async def filter_results(call: Call[r.TxnRequest], reply: r.TxnResponse) -> r.Tx
 
 
 async def filter_read_results(call: Call[r.TxnReadRequest], reply: r.TxnReadResponse) -> r.TxnReadResponse:
+    if _sees_all_results(call):
+        return reply
     visible = await select_with_store(call, reply.results or (), _sees_result)
     shown = await _protect_results(call, visible)
     if len(visible) < len(reply.results or ()):
@@ -97,7 +110,7 @@ async def _protect_results(call: Call[r.TxnRequest | r.TxnReadRequest], results:
 
 def may_hide(store: StateStore, call: Call[r.TxnReadRequest]) -> bool:
     """Return whether the token's rules could hide results of a read-only transaction (see `Rule.may_hide`)."""
-    return any(_may_hide_result(store, call, op) for op in call.request.ops)
+    return not _sees_all_results(call) and any(_may_hide_result(store, call, op) for op in call.request.ops)
 
 
 def _may_hide_result(store: StateStore, call: Call[object], op: r.TxnOp) -> bool:

@@ -605,7 +605,7 @@ async def test_filtered_list_is_not_shared_with_another_query() -> None:
 
 async def test_written_transaction_is_not_repeated_if_its_filter_fails(harness: StoreHarness) -> None:
     stopped = StoreReader(harness.store, Mock(is_applying=True, finish_entry=AsyncMock(side_effect=NoLeader)))
-    call = replace(create_call(harness, None, ""), reader=stopped)
+    call = replace(create_call(harness, r.TxnRequest(), ""), reader=stopped)
     with pytest.raises(OutcomeUnknown):
         await transactions.filter_results(call, r.TxnResponse(results=list(RESULTS.values())))
 
