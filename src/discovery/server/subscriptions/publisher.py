@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from contextvars import Context
-from functools import partial
+from functools import lru_cache, partial
 from hashlib import blake2b
 from typing import Final
 
@@ -82,7 +82,13 @@ class _Cursors:
         return self._sees_service and cursor.startswith(self._complete)
 
     def _hash(self, text: str) -> str:
-        return blake2b(text.encode(errors="replace"), digest_size=8, key=self._key, person=b"cursor").hexdigest()
+        return _hash_cursor(self._key, text)
+
+
+@lru_cache(maxsize=64)
+def _hash_cursor(key: bytes, text: str) -> str:
+    """Return a keyed hash. It is cached, because the subscribers of a service need the same ones after each other."""
+    return blake2b(text.encode(errors="replace"), digest_size=8, key=key, person=b"cursor").hexdigest()
 
 
 class Subscription:
@@ -322,8 +328,8 @@ class Publisher:
         return subscription
 
     def require_contact(self, *, can_move: bool) -> None:
-        """Raise `NoLeader` if a subscriber has to use another server."""
-        if self._is_cut_off(can_move=can_move):
+        """Raise `NoLeader` if `is_cut_off`."""
+        if self.is_cut_off(can_move=can_move):
             raise NoLeader(_CUT_OFF)
 
     async def _require_state(self, index: int, *, can_move: bool) -> None:
@@ -331,7 +337,7 @@ class Publisher:
         # After a restart of all servers, an error would make each subscriber try the next one during the election.
         deadline = runtime.monotonic() + (CONTACT_SECONDS if can_move and index else 0)
         while not await self._has_state(index, can_move=can_move):
-            if runtime.monotonic() >= deadline or self._is_cut_off(can_move=can_move):
+            if runtime.monotonic() >= deadline or self.is_cut_off(can_move=can_move):
                 raise NoLeader(_CUT_OFF)
             await asyncio.sleep(_START_POLL_SECONDS)
 
@@ -339,13 +345,14 @@ class Publisher:
         server = self._server
         await server.replica.finish_replay()
         # Without a leader, a subscriber that has no instances still gets those of a stale read.
-        if not server.dispatcher.may_read("stale") or (index and self._is_cut_off(can_move=can_move)):
+        if not server.dispatcher.may_read("stale") or (index and self.is_cut_off(can_move=can_move)):
             return False
         return (
             await server.reader.catalog.read(lambda store: index <= store.index) or await server.dispatcher.confirm_consistency()
         )
 
-    def _is_cut_off(self, *, can_move: bool) -> bool:
+    def is_cut_off(self, *, can_move: bool) -> bool:
+        """Return whether a subscriber has to use another server."""
         freshness = self._server.replica.freshness
         is_stuck = freshness.condition.is_frozen or freshness.condition is Condition.STOPPED
         return is_stuck or (not can_move and freshness.last_contact() > CONTACT_SECONDS)
@@ -416,10 +423,10 @@ class Publisher:
         was_cut_off = False
         while True:
             await asyncio.sleep(CONTACT_SECONDS)
-            is_cut_off = self._is_cut_off(can_move=False)
+            is_cut_off = self.is_cut_off(can_move=False)
             for (_, _, datacenter, _, _), (topic, _) in self._topics.items():
                 topic.drop_expired_changes()
-                if was_cut_off and not datacenter and self._is_cut_off(can_move=True):
+                if was_cut_off and not datacenter and self.is_cut_off(can_move=True):
                     topic.fail(NoLeader(_CUT_OFF))
             for subscription in self._unable_to_move if was_cut_off and is_cut_off else ():
                 subscription._end(NoLeader(_CUT_OFF))

@@ -4,21 +4,19 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager
 from typing import Final
-from weakref import WeakKeyDictionary
 
 import msgspec
 
 from discovery.base.errors import InvalidRequest
 from discovery.base.identifiers import fold
 from discovery.model.records import CheckServiceNode
-from discovery.model.rpc.requests import HeartbeatRequest, QueryMeta, ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
+from discovery.model.rpc.requests import QueryMeta, ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
 from discovery.replication.replica import Replica
 from discovery.tasks import get_scheduler, interrupted_by
-from discovery.transport.rpc import subscriptions
-from discovery.transport.rpc.backlog import Backlog
 from discovery.transport.rpc.server import ReplyStream
 from discovery.wire import go_msgpack
 
+from .heartbeats import Heartbeats
 from .publisher import Publisher, Subscription
 from .topics import Format
 
@@ -68,22 +66,7 @@ class RpcSubscriptions:
         self._replica = replica
         self._admit = admit
         self._snapshots = asyncio.Semaphore(MAX_SNAPSHOTS)
-        self._heartbeats: WeakKeyDictionary[Backlog, object] = WeakKeyDictionary()
-        """Marker of the newest heartbeat stream on each connection. An older stream ends when it finds a different marker here.
-        """
-
-    async def send_heartbeats(self, request: HeartbeatRequest, stream: ReplyStream) -> None:
-        """Periodically tell a client agent how recently this server has heard from the leader.
-
-        Raises `NoLeader` if the agent has to use another server.
-        """
-        identity = self._heartbeats[stream.backlog] = object()
-        while self._heartbeats[stream.backlog] is identity:
-            replica = self._replica
-            stream.send(go_msgpack.encode(QueryMeta(known_leader=replica.known_leader, last_contact=self._get_last_contact())))
-            await asyncio.sleep(subscriptions.HEARTBEAT_SECONDS)
-            await stream.drain()
-            self._publisher.require_contact(can_move=request.can_move)
+        self.send_heartbeats = Heartbeats(publisher, self._read_status).send
 
     async def send_updates(self, request: SubscribeRequest, stream: ReplyStream) -> None:
         """Send the instances of a service, and then their changes. Raises `DiscoveryError`."""
@@ -145,6 +128,9 @@ class RpcSubscriptions:
             results_filtered_by_acls=subscription.is_filtered(),
         )
         stream.send(go_msgpack.encode(update))
+
+    def _read_status(self) -> QueryMeta:
+        return QueryMeta(known_leader=self._replica.known_leader, last_contact=self._get_last_contact())
 
     def _get_last_contact(self) -> int:
         return int(self._replica.freshness.last_contact() * 1e9)
