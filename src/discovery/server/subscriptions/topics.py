@@ -32,6 +32,7 @@ would grow to megabytes.
 """
 _MAX_DELAY_SECONDS: Final = 2.0
 """Maximum time for which a change waits until the previous update has been sent."""
+_PAUSE_FACTOR: Final = 3
 _MAX_SAMPLES: Final = 64
 """Maximum number of distinct service names in an update for which permissions are checked once per name, without a pause.
 
@@ -222,10 +223,10 @@ class Topic:
                 self._is_served.set()
 
     async def wait_for_subscribers(self) -> None:
-        """Wait until the subscribers of the last update have had their turn, and then for as long again.
+        """Wait until the subscribers of the last update have had their turn, and then `_PAUSE_FACTOR` times as long.
 
         Each update costs time for each subscriber. So a busy server combines more changes into one update, and a service that
-        changes all the time gets at most half of the event loop. A subscriber that does not read is not waited for.
+        changes all the time gets a quarter of the event loop. A subscriber that does not read is not waited for.
         """
         started = runtime.monotonic()
         await asyncio.sleep(0)
@@ -233,7 +234,7 @@ class Topic:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_MAX_DELAY_SECONDS):
                     await self._is_served.wait()
-                    await asyncio.sleep(runtime.monotonic() - started)
+                    await asyncio.sleep(_PAUSE_FACTOR * (runtime.monotonic() - started))
 
     def has_changed(self, key: Key, instance: CheckServiceNode | None) -> bool:
         """Return whether an instance differs from its published version. `instance` is None if it does not exist."""
