@@ -4,14 +4,14 @@ Messages with the fewest transmissions come first; among these the larger, then 
 the node they are about, and a newer message replaces an older one of the same name. Serf's messages have no name.
 """
 
-from bisect import insort
+from bisect import bisect_left, insort
 from collections.abc import Callable
+from operator import attrgetter
 from typing import Final
 
 import msgspec
 
-_MIN_MESSAGE_BYTES: Final = 3
-"""Minimum length of any gossip message, in bytes."""
+_GET_RANK: Final = attrgetter("transmissions", "_negative_size")
 
 
 class _Entry(msgspec.Struct, order=True):
@@ -66,24 +66,24 @@ class BroadcastQueue:
 
         Together they fit into `available` bytes, counting `overhead` extra bytes for each.
         """
-        if not self._queue:
-            return []
+        queue = self._queue
         taken: list[_Entry] = []
-        for entry in self._queue:
+        position = 0
+        while position < len(queue):
+            entry = queue[position]
             cost = len(entry.message) + overhead
             if cost <= available:
-                taken.append(entry)
+                taken.append(queue.pop(position))
                 available -= cost
-            elif available < _MIN_MESSAGE_BYTES + overhead:
-                break
+            else:
+                # The queue may have thousands of messages. Skip those with as many transmissions that are too large as well.
+                position = bisect_left(queue, (entry.transmissions, overhead - available), position, key=_GET_RANK)
         if taken:
             self._requeue(taken, now)
         return [entry.message for entry in taken]
 
     def _requeue(self, taken: list[_Entry], now: float) -> None:
         limit = self._get_transmit_limit()
-        sent = {id(entry) for entry in taken}
-        self._queue = [entry for entry in self._queue if id(entry) not in sent]
         for entry in taken:
             entry.transmissions += 1
             if entry.transmissions < limit:
@@ -98,7 +98,10 @@ class BroadcastQueue:
         self._named[name] = entry
 
     def _drop(self, entry: _Entry, now: float) -> None:
-        self._queue = [other for other in self._queue if other is not entry]
+        position = bisect_left(self._queue, entry)
+        # The entry is not in the queue if `on_finished` of another message in the same packet replaces it.
+        if position < len(self._queue) and self._queue[position] is entry:
+            del self._queue[position]
         self._finish(entry, now)
 
     def _finish(self, entry: _Entry, now: float) -> None:
