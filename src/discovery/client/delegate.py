@@ -88,6 +88,7 @@ class ClientDelegate:
             datacenter=options.datacenter,
             read=self._read_permissions,
             wait=self._wait_for_permissions,
+            get_server=servers.first,
             clock=runtime.monotonic,
             duration=metrics.acl_resolve_token,
         )
@@ -227,7 +228,7 @@ class ClientDelegate:
             if not is_unknown_method(error):
                 raise
         if request.min_query_index:
-            await asyncio.sleep(request.max_query_time / 1e9)
+            await asyncio.sleep(min(request.max_query_time / 1e9, self.identities.poll_seconds))
         return await consul_permissions.read_permissions(self._forwarder.call, request)
 
     async def _execute[Request: msgspec.Struct, Reply](

@@ -12,6 +12,10 @@ fails it, so the reply is current. An example:
 4. If no server confirms the token, the stored permissions remain valid for the cache's TTL. Then `acl.down_policy` decides.
    Unless that is `allow`, the agent never accepts a token that no server has returned before.
 
+The query ends and starts again once per TTL, which confirms the token and moves the query away from a silent server. That costs
+the servers too much in a large fleet. So it waits much longer if the server reports every change, and if the permissions outlast
+an outage anyway. The agent then only checks once per TTL, without a call, that it still uses the same server.
+
 An unknown token that keeps being used gets such a query too. Its callers then cost the servers nothing, and it works as soon as
 an operator creates it.
 """
@@ -42,7 +46,8 @@ from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.model.blocking_waits import MAX_JITTER_FACTOR
 from discovery.model.rpc.requests import replace_options
 from discovery.syntax.duration import Nanoseconds
-from discovery.tasks import BackgroundTasks, OrderedSet, Pacing, cancel_task, follow, keep_running, runtime
+from discovery.tasks import BackgroundTasks, OrderedSet, Pacing, cancel_task, follow, interrupted_by, keep_running, runtime
+from discovery.tasks.ticks import sleep_until_tick
 from discovery.telemetry import Sample, fields
 from discovery.telemetry.logs import describe_error
 
@@ -62,6 +67,8 @@ They are short, so that a token that was deleted during an outage stops working 
 """
 _GRACE_SECONDS: Final = 5.0
 _MIN_WAIT_SECONDS: Final = 1.0
+_LONG_WAIT_SECONDS: Final = 300.0
+_EXTENDING_POLICIES: Final = ("extend-cache", "async-cache")
 _UNKNOWN_CAPACITY: Final = 64
 _UNKNOWN_SECONDS: Final = 5.0
 """Time without uses after which an unknown token is forgotten. It also limits the delay if no server reports its creation."""
@@ -87,6 +94,7 @@ class _Known:
         self.identity = identity
         self.index = reply.index
         self.expires = reply.expiration_time / 1e9
+        self.is_watchable = reply.is_watchable
         self.confirmed_at = now
 
 
@@ -94,6 +102,7 @@ class ClientIdentityResolver:
     """Resolver of tokens on a client agent. It implements `acl.resolver.Identities`.
 
     `read` fetches permissions from a server, and fails soon if there is none. `wait` sends the same request as a blocking query.
+    `get_server` returns the server that a request would go to now. Without it, each token is confirmed once per TTL.
     """
 
     def __init__(
@@ -103,6 +112,7 @@ class ClientIdentityResolver:
         datacenter: str,
         read: ReadPermissions,
         wait: ReadPermissions,
+        get_server: Callable[[], str | None] | None = None,
         clock: Callable[[], float] = runtime.monotonic,
         wall_clock: Callable[[], float] = runtime.time,
         duration: Sample | None = None,
@@ -114,6 +124,9 @@ class ClientIdentityResolver:
         self._datacenter = datacenter
         self._read = read
         self._wait = wait
+        self._get_server = get_server
+        self._down_policy = "allow" if options.report_only else options.down_policy
+        self.poll_seconds = max(_MIN_WAIT_SECONDS, options.cache_ttl)
         self._clock = clock
         self._wall_clock = wall_clock
         self._authorizers = AuthorizerCache(allow_by_default=options.allow_by_default)
@@ -194,11 +207,10 @@ class ClientIdentityResolver:
             raise TokenUnknown
         if known is not None and known.is_connected:
             return known.identity
-        policy = "allow" if self._options.report_only else self._options.down_policy
         is_fresh = known is not None and self._clock() - known.confirmed_at < self._options.cache_ttl
-        if known is not None and (is_fresh or policy in ("extend-cache", "async-cache")):
+        if known is not None and (is_fresh or self._down_policy in _EXTENDING_POLICIES):
             return known.identity
-        if policy == "allow":
+        if self._down_policy == "allow":
             return Identity(Authorizer((), allow_by_default=True, key="acl.down_policy = allow"))
         raise TokenUnchecked(
             f"no server responds ({self._last_error})."
@@ -320,15 +332,12 @@ class ClientIdentityResolver:
         is_used = secret in self._listeners or self._clock() - known.used_at < _UNUSED_SECONDS
         if not is_used or self._known.get(secret) is not known:
             return None
-        wait_seconds = max(_MIN_WAIT_SECONDS, self._options.cache_ttl)
-        request = PermissionsRequest(
-            datacenter=self._datacenter, token=secret, min_query_index=index, max_query_time=Nanoseconds(int(wait_seconds * 1e9))
-        )
-        try:
-            async with asyncio.timeout(wait_seconds * MAX_JITTER_FACTOR + _GRACE_SECONDS):
-                reply = await self._wait(request)
-        except TimeoutError as error:
-            raise RequestFailed(describe_error(error)) from None
+        reply = None
+        if index and known.is_watchable and self._get_server and self._down_policy in _EXTENDING_POLICIES:
+            async with interrupted_by(partial(self._on_other_server, self._get_server)):
+                reply = await self._query(secret, index, max(_LONG_WAIT_SECONDS, self.poll_seconds))
+        # Another server may have other data at the same index, or may not report every change.
+        reply = reply or await self._query(secret, index, self.poll_seconds)
         if not reply.found:
             raise TokenUnknown
         identity = self._identify(reply)
@@ -337,6 +346,26 @@ class ClientIdentityResolver:
         known.update(identity, reply, self._clock())
         known.is_connected = True
         return reply.index
+
+    async def _query(self, secret: str, index: int, wait_seconds: float) -> Permissions:
+        request = PermissionsRequest(
+            datacenter=self._datacenter, token=secret, min_query_index=index, max_query_time=Nanoseconds(int(wait_seconds * 1e9))
+        )
+        try:
+            async with asyncio.timeout(wait_seconds * MAX_JITTER_FACTOR + _GRACE_SECONDS):
+                return await self._wait(request)
+        except TimeoutError as error:
+            raise RequestFailed(describe_error(error)) from None
+
+    def _on_other_server(self, get_server: Callable[[], str | None], callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` within a TTL after the agent has turned to another server. Return a function that cancels this."""
+
+        async def watch(server: str | None) -> None:
+            while get_server() == server:
+                await sleep_until_tick(self.poll_seconds)
+            callback()
+
+        return partial(cancel_task, self._tasks.spawn(watch(get_server())))
 
     def _on_error(self, known: _Known, error: DiscoveryError, _seconds: float) -> None:
         if known.is_connected:

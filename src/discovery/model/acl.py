@@ -479,6 +479,8 @@ class Permissions(QueryMeta, frozen=True, kw_only=True):
 
     `found` is whether the token exists. `expiration_time` is nanoseconds since 1970, or 0 if the token does not expire.
     `changed_index` is the state index at which its permissions last changed (see `acl.identity.Identity`).
+    `is_watchable` is whether each change of these permissions ends a blocking query. An expiry does not, and neither does a
+    change in another datacenter.
     """
 
     found: bool = always(bool)
@@ -487,6 +489,7 @@ class Permissions(QueryMeta, frozen=True, kw_only=True):
     expiration_time: int = always(int)
     policies: list[PolicyText] | None = always(new_list)
     changed_index: int = 0
+    is_watchable: bool = False
 
 
 class TokenUseRequest(Request, frozen=True, kw_only=True):

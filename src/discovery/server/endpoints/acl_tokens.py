@@ -161,6 +161,7 @@ async def _read_permissions(service: AclService, request: a.PermissionsRequest) 
         expiration_time=row.expires,
         policies=[a.PolicyText(source.policy, source.rules) for source in sources],
         changed_index=await service.read(AccessControl.find_last_change, row),
+        is_watchable=service.is_primary and not row.expires,
     )
 
 
