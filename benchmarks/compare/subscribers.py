@@ -136,7 +136,7 @@ class Subscribers:
 
     async def _watch_permissions(self, forwarder: LookupForwarder) -> None:
         async def read(index: int) -> int:
-            request = PermissionsRequest(token=self._token, min_query_index=index, max_query_time=Nanoseconds(30 * 10**9))
+            request = PermissionsRequest(token=self._token, min_query_index=index, max_query_time=Nanoseconds(300 * 10**9))
             return (await forwarder.call(methods.ACL_PERMISSIONS, request)).index
 
         # The first use of a token is a lookup, which also goes to the next servers if the first one is slow.
