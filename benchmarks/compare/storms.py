@@ -149,7 +149,8 @@ class Storms:
         register_rare_services(self._leader)
         for client in clients:
             until(partial(self._leader.http, "GET", f"/v1/catalog/node/{client.name}"), "a client agent to join", 90)
-        self._members = {member["Name"]: member for member in self._leader.http("GET", "/v1/agent/members")}
+        until(lambda: clients[0].name in self._read_members(), "gossip to report the client agent", 90)
+        self._members = self._read_members()
         members = max(options.members, options.agents)
         scaled_size = max(members, round(options.agents * options.slowdown))
         workload = Workload(options.agents, members, scaled_size, options.instances, options.lookups, options.changes)
@@ -192,6 +193,9 @@ class Storms:
 
     def _run[T](self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(SETUP_SECONDS)
+
+    def _read_members(self) -> dict[str, Any]:
+        return {member["Name"]: member for member in self._leader.http("GET", "/v1/agent/members")}
 
     def _sum_mebibytes(self) -> float:
         return sum(read_mebibytes(server, "RssAnon") for server in self._servers.all)
