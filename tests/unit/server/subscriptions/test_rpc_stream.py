@@ -40,8 +40,9 @@ class Client:
 
     def __init__(self, addresses: list[str], stack: AsyncExitStack) -> None:
         self.pool, self.servers, self.stack = RpcPool(Dialer(None)), ServerList(random.Random(0)), stack
-        self.servers.update(addresses[:1])
         self.servers.update(addresses)
+        for address in reversed(addresses):
+            self.servers.prefer(address)
         self.forwarder = LookupForwarder(self.pool, self.servers, random.Random(0), datacenter="dc1", hold_time=1)
         stack.push_async_callback(self.pool.close)
 

@@ -89,11 +89,9 @@ class Cluster:
     def client(self, *servers: Server, hold_time: float = 1.0) -> LookupForwarder:
         """Return a client that tries the servers in this order."""
         known = ServerList(random.Random(1))
-        for count in range(len(servers)):
-            known.update([server.address for server in servers[: count + 1]])
-            known.first()
-        while servers and known.first() != servers[0].address:
-            known.demote(str(known.first()))
+        known.update([server.address for server in servers])
+        for server in reversed(servers):
+            known.prefer(server.address)
         return LookupForwarder(self.pool(), known, random.Random(1), datacenter="dc1", hold_time=hold_time)
 
     def datacenter_forwarder(self, dialer: Dialer | None = None, **servers: list[Server]) -> DatacenterForwarder:
