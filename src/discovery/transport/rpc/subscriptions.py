@@ -11,7 +11,7 @@ It must extend the window of the stream as it reads. Consul's servers reply with
 - The first update comes at once. It is a snapshot, unless the server can resume at `MinQueryIndex` and `Cursor`.
 - An error with `Status` 409 is `ViewInvalid`.
 
-`Health.Heartbeat` takes a `HeartbeatRequest`. It replies at once, and then every `HEARTBEAT_SECONDS`, with `KnownLeader` and
+`Health.Heartbeat` takes a `HeartbeatRequest`. It replies at once, and at least every `HEARTBEAT_SECONDS`, with `KnownLeader` and
 `LastContact`. A connection needs one for all its subscriptions and stale blocking queries.
 
 Both calls end with "No cluster leader" if the server's state is frozen. Without `CanMove`, they also end when the server has
