@@ -41,7 +41,7 @@ from discovery.tasks.filtering import apply_filter
 from discovery.tasks.response_memory import LimitReached, response_share
 
 from .http_request import HttpRequest
-from .json_body import DecodeError, Decoder, UnknownField, find_dropped_fields, parse_json, run_decoder
+from .json_body import DecodeError, Decoder, UnknownField, run_decoder
 from .owners import AcquiredLocks
 from .query_string import NO_PARAMS, QUERY_OPTIONS, blocking_options, consistency_options, parse_params
 from .shared_filters import is_for_other_records
@@ -351,8 +351,8 @@ class RequestContext:
         limit = max(min_limit, self.api.options.max_body_size)
 
         def decode_and_warn(body: bytes) -> T:
-            result = decoder.convert(value := parse_json(body))
-            self.warn(find_dropped_fields(value))
+            result, warnings = decoder.decode_for_catalog(body)
+            self.warn(warnings)
             return result
 
         try:
