@@ -1,4 +1,4 @@
-"""Measures the cost of the agent on every machine, which mostly waits, runs checks, and gets one request at a time.
+"""Measures the cost of the agent on every machine, which mostly waits and runs checks. `everyday` measures its requests.
 
 Each system has one server and one client agent with ten services, and all of them run until the end. The systems are idle or
 run checks during the same seconds, and take turns at the other work, so that a busy machine slows them equally. Times are
@@ -6,8 +6,6 @@ CPU time of the client agent and its scripts, or of the command. Steps:
   idle         CPU time, wake-ups (context switches of all threads) and memory
   checks       all of the steps http, tcp, https and script: one run of a check whose interval is one second. HTTPS uses
                X25519 for the key exchange, and does not verify the certificate.
-  requests     one request on a new connection, and a registration with its deregistration
-  dns          the first, second and third lookup of a service
   commands     commands such as `kv get`
   many_checks  (only if named) a further agent runs --checks HTTP checks every 10 s. One round, one system after the other.
   start        a further agent starts, until it has answered a read
@@ -46,8 +44,8 @@ from .writers import start_loop
 
 TARGET_PORT, TARGET_TLS_PORT = 9080, 9443
 RULES = " ".join(f'{kind}_prefix "" {{ policy = "write" }}' for kind in ("key", "service", "node", "session"))
-REQUESTS, SERVICES, REGISTRATIONS, COMMAND_RUNS = 200, 100, 25, 3
-"""Sizes of one round."""
+COMMAND_RUNS = 3
+"""Runs of a command in one round."""
 COMMANDS = ("kv get a", "members", "catalog services", "version")
 INTERVAL_SECONDS, LATE_SECONDS, MANY_CHECKS_SECONDS = 10, 10.5, 30
 
@@ -116,25 +114,6 @@ class System:
         self.call("PUT", "/v1/kv/a", 1)
         for number in range(10):
             self.call("PUT", "/v1/agent/service/register", {"Name": f"local-{number}", "Port": 80})
-        self._service_numbers = itertools.count()
-
-    def register_services(self) -> list[str]:
-        """Register services that the client agent was never asked for, and return their names."""
-        names = [f"remote-{number}" for number in itertools.islice(self._service_numbers, SERVICES)]
-        for name in names:
-            call(self.server, "PUT", "/v1/catalog/register", {"Node": "n", "Address": "192.0.2.1", "Service": {"Service": name}})
-        return names
-
-    def add_cost(self, figure: str, work: Callable[[Any], object], arguments: Sequence[object]) -> float:
-        """Report and return the microseconds of the client agent for one call of `work`."""
-        before = read_cpu_us(self.client)
-        for argument in arguments:
-            work(argument)
-        # The agent does a part of the work after its response.
-        time.sleep(0.05)
-        cost = (read_cpu_us(self.client) - before) / len(arguments)
-        self.run.add(f"{figure}: CPU us", cost)
-        return cost
 
 
 def take_turns(systems: Sequence[System]) -> Iterator[System]:
@@ -185,36 +164,6 @@ def measure_checks(kind: str, count: int, define: Callable[[str], dict[str, obje
         system.run.add(f"{count} {kind} checks: MiB", read_mebibytes(system.client, "VmRSS"))
         for number in range(count):
             system.call("PUT", f"/v1/agent/check/deregister/c{number}")
-
-
-def measure_requests(systems: Sequence[System]) -> None:
-    def register_and_deregister(system: System, port: int) -> None:
-        system.call("PUT", "/v1/agent/service/register", {"Name": "job", "Port": port, "Check": {"TTL": "1h"}})
-        system.call("PUT", "/v1/agent/service/deregister/job")
-
-    sessions = {}
-    for system in systems:
-        system.call("PUT", "/v1/agent/check/register", {"Name": "ttl", "TTL": "1h", "Status": "passing"})
-        sessions[system] = system.call("PUT", "/v1/session/create", {"TTL": "1h"})["ID"]
-    for system in take_turns(systems):
-        get, put = partial(system.call, "GET"), partial(system.call, "PUT")
-        system.add_cost("TTL update", put, ["/v1/agent/check/pass/ttl"] * REQUESTS)
-        system.add_cost("session renewal", put, [f"/v1/session/renew/{sessions[system]}"] * REQUESTS)
-        system.add_cost("KV read", get, ["/v1/kv/a"] * REQUESTS)
-        system.add_cost("KV write", partial(put, "/v1/kv/b"), range(REQUESTS))
-        paths = [f"/v1/health/service/{name}?passing" for name in system.register_services()]
-        system.add_cost("health of a service, each read twice", get, paths * 2)
-        system.add_cost("registration and deregistration", partial(register_and_deregister, system), range(1, 1 + REGISTRATIONS))
-
-
-def measure_dns(systems: Sequence[System]) -> None:
-    def look_up(agent: Agent, service: str) -> None:
-        assert agent.dns(f"{service}.service.consul").rr, f"no answer for {service}"
-
-    for system in take_turns(systems):
-        names, work = system.register_services(), partial(look_up, system.client)
-        costs = [system.add_cost(f"{ordinal} DNS lookup of a name", work, names) for ordinal in ("first", "second", "third")]
-        system.run.add("first three DNS lookups together: CPU us", sum(costs))
 
 
 def measure_commands(systems: Sequence[System]) -> None:
@@ -285,8 +234,6 @@ CHECK_STEPS = {
 STEPS: dict[str, Callable[[Sequence[System]], None]] = {
     "idle": measure_idle,
     **CHECK_STEPS,
-    "requests": measure_requests,
-    "dns": measure_dns,
     "commands": measure_commands,
     "many_checks": measure_many_checks,
     "start": measure_start,
@@ -295,7 +242,7 @@ STEPS: dict[str, Callable[[Sequence[System]], None]] = {
 
 def main() -> None:
     parser = create_parser(__doc__, rounds=7)
-    add_steps(parser, ("idle", "checks", "requests", "dns", "commands", "start"), list(STEPS))
+    add_steps(parser, ("idle", "checks", "commands", "start"), list(STEPS))
     parser.add_argument("--hardened", action="store_true", help="The settings that `discovery init` writes.")
     parser.add_argument("--seconds", type=int, default=2, help="Duration of a round of checks. An idle round is twice as long.")
     parser.add_argument("--checks", type=int, default=5000, help="Number of checks of the step many_checks.")

@@ -23,10 +23,10 @@ from typing import NamedTuple
 from tests.framework.features.etcd.programs import GO_MODULE, run
 from tests.framework.features.etcd.servers import Server, encode, find_leader, run_discovery, run_etcd
 
-from benchmarks.support.measuring import Load, parse_report
+from benchmarks.support.measuring import Load, parse_report, read_processor_seconds
+from benchmarks.support.medians import Result, parse_program, print_medians
 
-from .forwarded_writes import CONNECTIONS, Result, parse_program, print_medians, read_processor_seconds
-
+CONNECTIONS = 64
 GENERATORS = ("grpc", "client", "gateway")
 TARGETS = ("leader", "follower", "all")
 METHODS = ("Put", "Range")

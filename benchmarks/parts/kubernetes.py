@@ -21,7 +21,8 @@ from typing import Any
 from tests.framework.features.etcd.servers import find_leader, run_discovery, run_etcd
 from tests.framework.features.kubernetes.api_server import ApiServer
 
-from .forwarded_writes import Result, parse_program, print_medians, read_processor_seconds
+from benchmarks.support.measuring import read_processor_seconds
+from benchmarks.support.medians import Result, parse_program, print_medians
 
 VALUE_BYTES = 2048
 OBJECTS_PER_LIST = 50

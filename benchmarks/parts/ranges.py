@@ -24,14 +24,13 @@ from tests.framework.agents import HTTP_PORT, Agent
 from tests.framework.features.ranges import ZONES, RangeCluster, list_range_processes, run_ranges
 from tests.framework.waiting import until
 
-from benchmarks.support.measuring import Load, parse_report, read_cpu_seconds, read_proc_figure
+from benchmarks.support.measuring import Load, parse_report, read_cpu_seconds, read_proc_figure, read_processor_seconds
 from benchmarks.support.offered_load import encode_put, offer_writes
-
-from .forwarded_writes import FLAGS, read_processor_seconds
 
 MIB = 1 << 20
 KEYS = 10_000
 CONNECTIONS = 512
+FLAGS = ("-log-level=warn", "-hcl=disable_update_check = true")
 SETTINGS = ("-hcl=performance { raft_multiplier = 5 }", "-hcl=limits { http_max_conns_per_client = 2000 }")
 QUIET_SECONDS = 8.0
 """Time without a change of the ranges after which a measurement starts. The controller then works at its normal pace."""

@@ -28,8 +28,8 @@ from tests.framework.installed_programs import find
 from tests.framework.waiting import until
 
 from benchmarks.compare.comparison import print_release
+from benchmarks.support.measuring import read_processor_seconds
 
-from .forwarded_writes import read_processor_seconds
 from .loop_callbacks import register, registration, trace
 
 INSTANCES_PER_NODE: Final = 20

@@ -1,6 +1,7 @@
 """Figures of processes, and the reports of load generators."""
 
 import re
+import subprocess
 import time
 from pathlib import Path
 from typing import NamedTuple
@@ -34,6 +35,11 @@ def read_cpu_seconds(pid: int) -> float:
     """Return the CPU time of a process, more exactly than /proc has it. Raises `OSError` if it has ended."""
     # This is the clock that `clock_getcpuclockid` returns on Linux.
     return time.clock_gettime((~pid << 3) | 2)
+
+
+def read_processor_seconds(process: subprocess.Popen[bytes] | None) -> float:
+    assert process is not None
+    return read_cpu_seconds(process.pid)
 
 
 def read_proc_figure(pid: int, file: str, name: str) -> int:

@@ -135,6 +135,7 @@ def list_release_steps(version: str = VERSION, releases: Iterable[str] = RELEASE
     yield Step("previous-pages", 15, "scripts/support/test-previous-pages")
     yield _compare_with_previous_release("varied_load", 3, "--rounds 3 --shrink 10 --seconds 1")
     yield _compare_with_previous_release("client_agent", 2, "--rounds 3")
+    yield _compare_with_previous_release("everyday", 4, "--rounds 2")
     scale = 3 if has_changed("src/discovery/features/ranges", "tests/features/ranges") else 1
     yield Step("ranges-faults", scale, f"{_RANGES}.faults --seed {seed} --seeds {scale} --seconds 45")
     yield _run_in_virtual_time("virtual-seed", seed)
