@@ -72,7 +72,7 @@ _TYPES: Final = {
     "trace": _ProfileType(record_trace, 1, "Sequence of the stacks of each thread during ?seconds"),
 }
 _running: Final[set[_Recorder]] = set()
-"""Recorders in use. Their timers and hooks exist once in a process."""
+"""Recorders in use, of the profiles that have a duration. Their timers and hooks exist once in a process."""
 
 
 def describe_profiles() -> str:
@@ -87,9 +87,10 @@ async def record_profile(name: str, seconds: int, *, as_text: bool) -> bytes:
     record, default_seconds, _ = _TYPES[name]
     if record in _running:
         raise RequestFailed(f'Another request is recording "{name}". Try again when it has finished.', status=409)
-    _running.add(record)
+    if default_seconds:
+        _running.add(record)
     try:
         profile = await record(seconds or default_seconds)
     finally:
-        _running.remove(record)
+        _running.discard(record)
     return await asyncio.to_thread(encode_text if as_text else encode_pprof, profile)
