@@ -107,9 +107,13 @@ class Connection:
         self._failed_at = -math.inf
         self._incomplete_paths: set[str] = set()
         tls = (tls or _create_tls_context()) if has_tls else None
-        # Each watch occupies a connection, so a limit would let watches delay other requests.
-        pool = {"ssl_context": tls, "uds": socket_path, "max_connections": None, "keepalive_expiry": _IDLE_SECONDS}
-        self.runtime: Final = runtime(pool)
+        origin = self._create_url("/").origin
+        self.runtime: Final = runtime(
+            {"origin": origin, "ssl_context": tls, "uds": socket_path, "keepalive_expiry": _IDLE_SECONDS}
+        )
+
+    def _create_url(self, target: str) -> httpcore.URL:
+        return httpcore.URL(scheme=self._url.scheme, host=self._url.hostname or "", port=self._port, target=target)
 
     def copy_for_threads(self) -> Connection:
         """Return a connection to the same agent that needs no event loop."""
@@ -174,7 +178,7 @@ class Connection:
     ) -> httpcore.Response:
         request = {
             "method": method,
-            "url": httpcore.URL(scheme=self._url.scheme, host=self._url.hostname or "", port=self._port, target=target),
+            "url": self._create_url(target),
             "headers": headers,
             "content": data.encode() if isinstance(data, str) else data,
             "extensions": {"sni_hostname": self._tls_server_name},

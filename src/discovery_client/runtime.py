@@ -5,6 +5,9 @@ instead, so its coroutines finish in one step, without an event loop. That also 
 
 A wait notes the number of `closings` when it is created, and runs inside `limit`. So `close` ends the waits that exist, and the
 client stays usable.
+
+A runtime stores its idle connections itself. httpcore's pool examines all of its connections twice for each request, so each
+watch and each past burst would slow every later request.
 """
 
 import asyncio
@@ -13,7 +16,8 @@ import os
 import ssl
 import threading
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator, Iterator
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Coroutine, Generator, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -36,12 +40,28 @@ class LimitReached(Exception):
     """End of the time of a `limit`. It is not a `TimeoutError`, which would look like a failure of the agent."""
 
 
+def _take[C: httpcore.HTTPConnection | httpcore.AsyncHTTPConnection](idle: deque[C]) -> tuple[C | None, list[C]]:
+    """Remove the newest usable connection from `idle`, and expired ones, which the caller must close. Any thread may call it."""
+    expired = []
+    with suppress(IndexError):
+        # Without this, the connections of a burst would stay open as long as newer ones are in use.
+        while len(idle) > 1:
+            if not (oldest := idle.popleft()).has_expired():
+                idle.appendleft(oldest)
+                break
+            expired.append(oldest)
+        while (connection := idle.pop()).has_expired():
+            expired.append(connection)
+        return connection, expired
+    return None, expired
+
+
 class AsyncioRuntime:
-    """Tasks, and one connection pool for each event loop. `options` are those of the pools."""
+    """Tasks, and the idle connections of each event loop. `options` are those of the connections."""
 
     def __init__(self, options: dict[str, Any]) -> None:
         self._options = options
-        self._pools: dict[tuple[int, asyncio.AbstractEventLoop], httpcore.AsyncConnectionPool] = {}
+        self._pools: dict[tuple[int, asyncio.AbstractEventLoop], deque[httpcore.AsyncHTTPConnection]] = {}
         self.closings = 0
         self._last_closings: WeakKeyDictionary[asyncio.AbstractEventLoop, int] = WeakKeyDictionary()
         self._limits: dict[asyncio.Timeout, asyncio.AbstractEventLoop] = {}
@@ -51,13 +71,18 @@ class AsyncioRuntime:
         if (pool := self._pools.get(key)) is None:
             for old in [old for old in self._pools.copy() if old[1].is_closed()]:
                 self._pools.pop(old, None)
-            pool = self._pools[key] = httpcore.AsyncConnectionPool(**self._options)
+            pool = self._pools[key] = deque()
+        connection, unused = _take(pool)
+        connection = connection or httpcore.AsyncHTTPConnection(**self._options)
+        unused.append(connection)
         try:
             async with asyncio.timeout(timeout):
-                return await pool.request(**request)
+                response = await connection.request(**request)
+            if connection.is_idle() and self._pools.get(key) is pool:
+                pool.append(unused.pop())
+            return response
         finally:
-            if self._pools.get(key) is not pool:
-                await self._close_idle(pool)
+            await self._close_all(unused)
 
     async def close(self) -> None:
         """End the waits of this event loop. Close each of its connections as soon as it is unused."""
@@ -66,14 +91,15 @@ class AsyncioRuntime:
         for limit, owner in self._limits.copy().items():
             if owner is loop and not limit.expired():
                 limit.reschedule(0)
-        if pool := self._pools.pop((os.getpid(), loop), None):
-            await self._close_idle(pool)
+        await self._close_all(self._pools.pop((os.getpid(), loop), ()))
 
-    @staticmethod
-    async def _close_idle(pool: httpcore.AsyncConnectionPool) -> None:
-        for connection in pool.connections:
-            if connection.is_idle():
+    async def _close_all(self, connections: Collection[httpcore.AsyncHTTPConnection]) -> None:
+        async def close() -> None:
+            for connection in connections:
                 await connection.aclose()
+
+        if connections:
+            await self.shield(close())
 
     @asynccontextmanager
     async def limit(self, closings: int, deadline: float = math.inf) -> AsyncIterator[None]:
@@ -113,36 +139,44 @@ _tasks: Final[set[asyncio.Task[None]]] = set()
 
 
 class ThreadRuntime:
-    """Threads, and one connection pool for each process. `options` are those of the pools."""
+    """Threads, and the idle connections of each process. `options` are those of the connections."""
 
     def __init__(self, options: dict[str, Any]) -> None:
         self._options = {**options, "network_backend": _Backend()}
-        self._pools: dict[int, httpcore.ConnectionPool] = {}
+        self._pools: dict[int, deque[httpcore.HTTPConnection]] = {}
         self.closings = 0
 
     async def send(self, request: dict[str, Any], timeout: float | None) -> httpcore.Response:
-        pool = self._pools.get(os.getpid()) or self._pools.setdefault(os.getpid(), httpcore.ConnectionPool(**self._options))
+        pool = self._pools.setdefault(os.getpid(), deque())
         request["extensions"]["timeout"] = dict.fromkeys(("connect", "write", "read"), timeout)
         _check()
+        connection, unused = _take(pool)
+        connection = connection or httpcore.HTTPConnection(**self._options)
+        unused.append(connection)
         try:
             # A write is completed, so that the request that undoes it cannot overtake it.
             with _use_checks(_checks.get() if request["method"] == "GET" else ()):
-                return pool.request(**request)
+                response = connection.request(**request)
+            if connection.is_idle():
+                pool.append(unused.pop())
+            return response
         finally:
+            for each in unused:
+                each.close()
             if self._pools.get(os.getpid()) is not pool:
                 self._close_idle(pool)
 
     async def close(self) -> None:
         """End the waits of this process. Close each of its connections as soon as it is unused."""
         self.closings += 1
-        if pool := self._pools.pop(os.getpid(), None):
-            self._close_idle(pool)
+        self._close_idle(self._pools.pop(os.getpid(), deque()))
 
     @staticmethod
-    def _close_idle(pool: httpcore.ConnectionPool) -> None:
-        for connection in pool.connections:
-            if connection.is_idle():
-                connection.close()
+    def _close_idle(pool: deque[httpcore.HTTPConnection]) -> None:
+        # Another thread may take the last connection at any time.
+        with suppress(IndexError):
+            while True:
+                pool.pop().close()
 
     @asynccontextmanager
     async def limit(self, closings: int, deadline: float = math.inf) -> AsyncIterator[None]:
