@@ -51,13 +51,23 @@ class AuditFiles:
         """
         data = f"{line}\n".encode()
         for writer in self._writers:
-            writer.write(data)
+            writer.enqueue(data)
         if not self._waiters:
             if not any(map(_is_worth_waiting_for, self._writers)):
+                self._wake_writers()
                 return None
-            self._loop.call_soon(self._watch_writers)
+            self._loop.call_soon(self._start_writing)
         self._waiters.append(self._loop.create_future())
         return self._waiters[-1]
+
+    def _wake_writers(self) -> None:
+        for writer in self._writers:
+            writer.wake()
+
+    def _start_writing(self) -> None:
+        self._watch_writers()
+        # A thread that woke earlier would take the GIL from the event loop at each system call, and write the lines one by one.
+        self._wake_writers()
 
     def _watch_writers(self) -> None:
         waiters = self._waiters

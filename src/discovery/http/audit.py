@@ -5,7 +5,8 @@ import re
 import uuid
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 import msgspec
@@ -26,6 +27,8 @@ _SECRET_PARAMS: Final = ("token", "code")
 _HIDDEN: Final = "<hidden>"
 _is_plain: Final = re.compile(r"(?!.*/acl/)/[\w./~-]*(\?(?!.*(?i:token|code=))[\w.=&~-]+)?", re.ASCII).fullmatch
 """Function that matches a request target (path and query string) that has no secret, and can be logged without escaping."""
+_CACHED_TARGET_LENGTH: Final = 512
+"""Longest target that is parsed only once. Parsing a filter costs more than a cached response."""
 _NOT_CHECKED: Final = {"accessor_id": "", "description": "token was not checked"}
 
 type PendingRecord = asyncio.Future[None] | None
@@ -77,12 +80,7 @@ class AuditLog:
         event.auth = await describe_token(self._api.identities.resolve(self._find_secret(event.request)))
 
     def _find_secret(self, request: HttpRequest) -> str:
-        if "?" in request.target and not _is_plain(request.target):
-            # No handler runs for an invalid query string. Which parameters may be repeated depends on the route.
-            with suppress(InvalidRequest):
-                if secret := Params(split_target(request.target)[1], lists=None).get("token"):
-                    return secret
-        return request.head.token or self._api.access.tokens.default
+        return _read_target(request.target).secret or request.head.token or self._api.access.tokens.default
 
     def finish(self, event: AuditEvent, status: int) -> PendingRecord:
         """Write `event` with the response's `status`, unless it was written before. `status` is 0 if no response was sent."""
@@ -92,7 +90,7 @@ class AuditLog:
         request = event.request
         summary = {
             "operation": request.method,
-            "endpoint": request.target if _is_plain(request.target) else _hide_secrets(request.target),
+            "endpoint": _read_target(request.target).endpoint,
             "remote_addr": request.remote,
             "user_agent": clean_text(request.headers.get("User-Agent", "")),
             "host": clean_text(request.headers.get("Host", "")),
@@ -132,6 +130,28 @@ async def describe_token(lookup: Awaitable[Identity]) -> dict[str, str]:
 
 def _describe(identity: Identity) -> dict[str, str]:
     return {"accessor_id": identity.accessor_id, "description": identity.description}
+
+
+class _Target(NamedTuple):
+    endpoint: str
+    """Path and query string without secrets."""
+    secret: str = ""
+    """Token in the query string."""
+
+
+def _read_target(target: str) -> _Target:
+    return _parse_target(target) if len(target) <= _CACHED_TARGET_LENGTH else _parse_target.__wrapped__(target)
+
+
+@lru_cache(maxsize=512)
+def _parse_target(target: str) -> _Target:
+    if _is_plain(target):
+        return _Target(target)
+    secret = ""
+    # No handler runs for an invalid query string. Which parameters may be repeated depends on the route.
+    with suppress(InvalidRequest):
+        secret = Params(split_target(target)[1], lists=None).get("token") or ""
+    return _Target(_hide_secrets(target), secret)
 
 
 def _hide_secrets(target: str) -> str:

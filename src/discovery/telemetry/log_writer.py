@@ -86,6 +86,16 @@ class LogWriter:
 
     def write(self, line: bytes) -> None:
         """Queue a line, or drop it if the queue is full."""
+        self.enqueue(line)
+        self.wake()
+
+    def wake(self) -> None:
+        """Let the thread write the queued lines."""
+        with self._changed:
+            self._changed.notify_all()
+
+    def enqueue(self, line: bytes) -> None:
+        """Queue a line like `write`, but leave the thread asleep, so that several lines can share one call of `wake`."""
         if not self._runtime.has_log_threads:
             if self._write_batch([line]):
                 self.report_dropped_lines()
@@ -94,7 +104,6 @@ class LogWriter:
             if self._queue_bytes < MAX_QUEUE_BYTES:
                 self._queue.append(_Line(line, self._now()))
                 self._queue_bytes += len(line) + _LINE_OVERHEAD_BYTES
-                self._changed.notify_all()
                 return
         self._record_failure(WriteFailure(BufferError("the output is stalled or too slow, and its queue is full"), 1))
 
