@@ -100,7 +100,9 @@ def _estimate_ranges(store: EtcdStore, ranges: list[_Ranged]) -> Cost:
 def _describe_repeated_bytes(store: EtcdStore, txn: o.Txn, new_bytes: int) -> str:
     """Return how the reads of `txn` repeat too many bytes, or an empty text. `new_bytes` may be stored before they run."""
     reads = [each for each in iterate_operations(txn) if type(each) is o.Range and not each.count_only]
-    if len(reads) <= FREE_RANGES:
+    distinct_keys = {each.key for each in reads if not each.range_end}
+    # At most one read of each of these keys and all other reads can cover the same key.
+    if len(reads) - len(distinct_keys) + bool(distinct_keys) <= FREE_RANGES:
         return ""
     reads_history = any(each.revision > 0 for each in reads)
     # A sort can compare all keys or values of its range, whatever the limit is.

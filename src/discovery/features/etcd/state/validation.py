@@ -2,6 +2,7 @@
 
 from bisect import bisect_left
 from collections.abc import Iterator
+from operator import itemgetter
 from typing import Final
 
 from . import errors
@@ -70,14 +71,14 @@ def _collect_writes(operation: o.KeyOperation) -> tuple[set[bytes], list[o.Delet
 
 
 def _collect_branch(branch: list[o.KeyOperation]) -> tuple[set[bytes], list[o.DeleteRange]]:
-    parts = [_collect_writes(operation) for operation in branch]
+    parts = [_collect_writes(operation) for operation in branch if type(operation) is not o.Range]
     if len(parts) == 1:
         return parts[0]
     all_puts = sorted(key for puts, _ in parts for key in puts)
     distinct = set(all_puts)
     if len(distinct) < len(all_puts):
         raise EtcdError(errors.DUPLICATE_KEY)
-    for puts, deletions in parts:
+    for puts, deletions in filter(itemgetter(1), parts):
         # A nested transaction may put a key in one branch and delete it in the other.
         own_puts = sorted(puts)
         if any(_count_deleted(all_puts, each) > _count_deleted(own_puts, each) for each in deletions):
@@ -95,7 +96,10 @@ def iterate_operations(operation: o.Operation) -> Iterator[o.Operation]:
     yield operation
     if type(operation) is o.Txn:
         for nested in operation.success + operation.failure:
-            yield from iterate_operations(nested)
+            if type(nested) is o.Txn:
+                yield from iterate_operations(nested)
+            else:
+                yield nested
 
 
 def is_read_only(operation: o.Operation) -> bool:

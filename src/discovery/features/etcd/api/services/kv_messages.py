@@ -1,6 +1,7 @@
 """Conversion of the KV service's requests to operations of the store, and of results to responses."""
 
 from collections.abc import Generator
+from functools import lru_cache
 from typing import Final
 
 from discovery.features.etcd.api import messages as m
@@ -101,24 +102,34 @@ def encode_result(result: o.KeyResult, header: bytes) -> Generator[None, None, l
     """Return the parts of a response, in steps."""
     parts = [header]
     if isinstance(result, o.PutResult):
-        yield from _add_pairs(parts, m.PutResponse.PREV_KV_FIELD_NUMBER, [result.prev_kv] if result.prev_kv else [])
+        if result.prev_kv:
+            yield from _add_pairs(parts, m.PutResponse.PREV_KV_FIELD_NUMBER, [result.prev_kv])
     elif isinstance(result, o.RangeResult):
         yield from _add_pairs(parts, m.RangeResponse.KVS_FIELD_NUMBER, result.kvs)
-        parts.append(m.RangeResponse(more=result.more, count=result.count).SerializeToString())
+        parts.append(_encode_range_end(result.more, result.count))
     elif isinstance(result, o.DeleteResult):
         parts.append(number_field(m.DeleteRangeResponse.DELETED_FIELD_NUMBER, result.deleted))
         yield from _add_pairs(parts, m.DeleteRangeResponse.PREV_KVS_FIELD_NUMBER, result.prev_kvs)
     else:
         parts.append(number_field(m.TxnResponse.SUCCEEDED_FIELD_NUMBER, result.succeeded))
         for each in result.responses:
-            # In etcd, an inner header has only the revision, and that of an inner transaction is empty.
-            revision = 0 if isinstance(each, o.TxnResult) else each.revision
-            fields = number_field(m.ResponseHeader.REVISION_FIELD_NUMBER, revision)
-            inner = yield from encode_result(each, message_field(m.TxnResponse.HEADER_FIELD_NUMBER, fields))
+            # In etcd, the header of an inner transaction is empty.
+            inner = yield from encode_result(each, _encode_inner_header(0 if isinstance(each, o.TxnResult) else each.revision))
             size = sum(map(len, inner))
             prefix = field_prefix(_RESPONSE_FIELDS[type(each)], size)
             parts += (field_prefix(m.TxnResponse.RESPONSES_FIELD_NUMBER, len(prefix) + size), prefix, *inner)
     return parts
+
+
+@lru_cache(maxsize=16)
+def _encode_inner_header(revision: int) -> bytes:
+    """Return the header of a response in a transaction. As in etcd, it has only the revision."""
+    return message_field(m.TxnResponse.HEADER_FIELD_NUMBER, number_field(m.ResponseHeader.REVISION_FIELD_NUMBER, revision))
+
+
+@lru_cache(maxsize=16)
+def _encode_range_end(more: bool, count: int) -> bytes:
+    return m.RangeResponse(more=more, count=count).SerializeToString()
 
 
 def _add_pairs(parts: list[bytes], field: int, pairs: list[bytes]) -> Generator[None]:

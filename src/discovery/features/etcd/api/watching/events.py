@@ -20,7 +20,8 @@ _DELETION: Final = m.Event(type=m.Event.DELETE).SerializeToString()
 _BATCH_CHANGES: Final = 1000
 _BATCH_BYTES: Final = 512 * 1024
 """Size after which a batch takes no further revision. Many gRPC clients reject messages above 4 MiB."""
-_CHANGES_PER_STEP: Final = 64
+_WORK_PER_STEP: Final = 64
+"""Work in one step. A change counts as 1, and so does each range that has it, or each KiB of its encoding."""
 _get_revision: Final = attrgetter("pair.mod_revision")
 
 
@@ -84,12 +85,17 @@ def _encode(events: list[Event], options: EventOptions) -> Steps[Selection]:
     encoded = []
     first = 0
     last = 0
+    work = 0
     for event in events:
+        work += 1
         if options.puts if event.pair.version else options.deletions:
             encoded.append(event.encode(options.prev_kv))
             last = event.pair.mod_revision
             first = first or last
-        yield
+            work += len(encoded[-1]) >> 10
+        if work >= _WORK_PER_STEP:
+            work = 0
+            yield
     return Selection(encoded, first, last)
 
 
@@ -113,7 +119,7 @@ def read_batch[T](store: EtcdStore, start: int, index: RangeIndex[T]) -> Steps[B
     Raises `EtcdError` if `start` is compacted or the store is replaced before the end.
     """
     batch: Batch[T] = Batch({}, store.revision)
-    revision = size = 0
+    revision = size = work = 0
     for count, pair in enumerate(store.changes_from(start), 1):
         if pair.mod_revision != revision and (count > _BATCH_CHANGES or size > _BATCH_BYTES):
             batch.revision = revision
@@ -125,7 +131,9 @@ def read_batch[T](store: EtcdStore, start: int, index: RangeIndex[T]) -> Steps[B
             size += len(pair.encoded) + (len(event.previous.encoded) if event.previous else 0)
             for group in groups:
                 batch.events.setdefault(group, []).append(event)
-        if groups or count % _CHANGES_PER_STEP == 0:
+        work += 1 + len(groups)
+        if work >= _WORK_PER_STEP:
+            work = 0
             yield
             store.keyspace.check_retained(start)
     return batch
