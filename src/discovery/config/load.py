@@ -5,7 +5,7 @@ Source: Consul documentation (agent configuration: sources and their order).
 
 import hashlib
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +17,8 @@ from discovery.model.settings.sections import Section
 from .address_templates.interfaces import InterfaceAddress, list_interfaces
 from .addresses import AddressResolver
 from .cloud_join import JOIN_KEYS, is_cloud_join, is_usable
-from .decode import Decoded, Settings, decode
+from .decode import Settings
+from .decoded_sources import decode_all
 from .defaults import apply_defaults
 from .error_collector import ErrorCollector
 from .features import check_missing_features, find_functions, refuse_missing_protection, translate_etcd_settings
@@ -27,7 +28,7 @@ from .options import Options
 from .schema import known_keys
 from .secrets import find_secrets
 from .skipped_files import refuse_skipped_protection
-from .sources.read import FORMATS, FileVersions, SourceText, parse, read_config_versions, read_files, read_fragments
+from .sources.read import FORMATS, FileVersions, SourceText, read_config_versions, read_files, read_fragments
 from .sources.tree import ConfigError, Position
 from .tolerance import resolve_recursors, tolerate
 from .validate import validate
@@ -213,20 +214,6 @@ def _read_inherited_defaults(settings: Settings, warnings: list[str]) -> Setting
     (decoded,) = decode_all(read_files((path,), "", warnings))
     warnings += decoded.warnings
     return {key: setting for key, setting in decoded.settings.items() if key in INHERITED_KEYS}
-
-
-def decode_all(sources: Iterable[SourceText]) -> list[Decoded]:
-    """Decode all sources. Raise one `ConfigError` that lists the errors of all of them."""
-    found: list[Decoded] = []
-    errors: list[str] = []
-    for source in sources:
-        try:
-            found.append(decode(parse(source)))
-        except ConfigError as error:
-            errors.append(str(error))
-    if errors:
-        raise ConfigError("\n".join(errors))
-    return found
 
 
 def _select_cloud_joins(options: Options) -> Options:

@@ -13,12 +13,15 @@ Source: Consul documentation (agent configuration reference).
 
 # ruff: noqa: RUF012  msgspec copies empty defaults, but ruff does not see that an imported `Section` is a Struct.
 
-from typing import Annotated, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
 from discovery.model.settings.sections import DnsConfig, HttpConfig, Limits, Seconds, Section
 from discovery.model.settings.value_types import ValueType
+
+LAN_KEYRING: Final = "serf/local.keyring"
+"""File in `data_dir` with the keys of the LAN pool. If it exists, `encrypt` is ignored."""
 
 Secret = Annotated[str, ValueType.SECRET]
 """Text that is never shown or logged."""

@@ -10,7 +10,7 @@ from typing import Any, cast
 from discovery.base.identifiers import fold
 
 from .decode import Settings
-from .load import decode_all
+from .decoded_sources import decode_all
 from .skipped_files import read_misnamed_files
 from .sources.read import read_files
 from .sources.tree import ConfigError, Position

@@ -11,10 +11,9 @@ from pathlib import Path
 from typing import Final
 
 from .decode import Settings, decode
-from .options import Options
+from .options import LAN_KEYRING, Options
 from .sources.read import HCL, SourceText, list_skipped_files, parse, read_text
 from .sources.tree import ConfigError
-from .warnings import LAN_KEYRING
 
 _DISABLED: Final = re.compile(
     r"""\.(hcl|json|conf|cfg)[^a-z\d\s] | [~\#]$

@@ -23,7 +23,7 @@ from .addresses import UNIX_PREFIX
 from .cloud_join import JOIN_KEYS, check_cloud_join, is_cloud_join
 from .decode import Settings
 from .features import find_functions
-from .options import Options
+from .options import LAN_KEYRING, Options
 from .schema import DEPRECATED_KEYS, Effect, known_keys
 from .security_warnings import find_security_warnings
 
@@ -34,8 +34,6 @@ _REMOVED_KEY: Final = "acl_enforce_version_8"
 
 EXPECTED_SERVERS_NOTICE: Final = "bootstrap_expect > 0:"
 """First words of the warning about `bootstrap_expect`. As in Consul, it is printed even if the configuration is correct."""
-LAN_KEYRING: Final = "serf/local.keyring"
-"""File in `data_dir` with the keys of the LAN pool. If it exists, `encrypt` is ignored."""
 
 
 def find_warnings(features: Sequence[Feature], options: Options, settings: Settings) -> Iterator[str]:

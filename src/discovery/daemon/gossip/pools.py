@@ -9,8 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from discovery.base.identifiers import fold, join_host_port
-from discovery.config.options import Options
-from discovery.config.warnings import LAN_KEYRING
+from discovery.config.options import LAN_KEYRING, Options
 from discovery.daemon.settings import gossip_tags, lan_timing, wan_timing
 from discovery.gossip.events import Event, Member, MemberStatus
 from discovery.gossip.serf import RefusedMerge

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from discovery.cli.init.recommended_config import format_secrets
-from discovery.config.warnings import LAN_KEYRING
+from discovery.config.options import LAN_KEYRING
 from tests.release.packaging.builds import PACKAGING
 
 KEY, OTHER_KEY, ROTATED_KEY = (f"{letter * 40}+/A=" for letter in "abc")

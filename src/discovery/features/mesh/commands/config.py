@@ -10,9 +10,9 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, JSON_FORMAT, format_lines, print_json, print_result
 from discovery.cli.values import read_text, read_text_value
-from discovery.config.sources.read import HCL, SourceText, parse
-from discovery.config.sources.tree import ConfigError, to_python
 from discovery.syntax.field_names import get_key
+lazy from discovery.config.sources.read import HCL, SourceText, parse
+lazy from discovery.config.sources.tree import ConfigError, to_python
 
 _CAS: Final = Flag("cas", FlagType.BOOL, "Change the entry only if its ModifyIndex equals -modify-index.")
 _MODIFY_INDEX: Final = Flag(

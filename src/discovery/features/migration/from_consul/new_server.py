@@ -11,7 +11,7 @@ from typing import Final
 from discovery.api_client.replies import decode_reply
 from discovery.base.identifiers import get_host, join_host_port
 from discovery.config.load import INHERITED_DEFAULTS
-from discovery.config.warnings import LAN_KEYRING
+from discovery.config.options import LAN_KEYRING
 from discovery.daemon.agent_tokens import FILE_NAME as TOKENS_FILE
 from discovery.features.migration.takeover.new_server import NewServer, delete_path
 from discovery.features.migration.takeover.server_process import LOADED_LINE, Overrides
