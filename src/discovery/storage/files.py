@@ -200,7 +200,9 @@ def write_temporary_file(
             while data:
                 data = data[os.write(descriptor, data) :]
             if like is not None:
-                if (like.st_uid, like.st_gid) != (os.getuid(), os.getgid()):
+                # In a setgid directory, a new file does not have the group of this process.
+                created = os.fstat(descriptor)
+                if (like.st_uid, like.st_gid) != (created.st_uid, created.st_gid):
                     os.fchown(descriptor, like.st_uid, like.st_gid)
                 os.fchmod(descriptor, like.st_mode & 0o777)
             if is_durable:
