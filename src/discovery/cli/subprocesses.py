@@ -17,6 +17,7 @@ def start(
     shell: bool,
     stdin: int | IO[bytes] | None,
     variables: Mapping[str, str],
+    stdout: int | None = None,
     group: int = 0,
     prepare: Callable[[], None] | None = None,
 ) -> subprocess.Popen[bytes]:
@@ -28,10 +29,49 @@ def start(
     command = [os.environ.get("SHELL") or "/bin/sh", "-c", " ".join(arguments)] if shell else list(arguments)
     try:
         environment = {**os.environ, **variables}
-        return subprocess.Popen(command, stdin=stdin, env=environment, process_group=group, preexec_fn=prepare)
+        return subprocess.Popen(command, stdin=stdin, stdout=stdout, env=environment, process_group=group, preexec_fn=prepare)
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
         raise CommandError(f"Error starting handler: fork/exec {command[0]}: {reason}") from None
+
+
+def run(
+    arguments: Sequence[str],
+    *,
+    shell: bool,
+    text: str,
+    variables: Mapping[str, str],
+    stdout: int | None = None,
+    timeout_seconds: float | None = None,
+) -> tuple[int, bytes]:
+    """Run a command with `text` on its stdin, and return its exit code and any captured output. Raise `CommandError`.
+
+    An interrupt stops the command, and then raises `KeyboardInterrupt`. A timeout kills it, and raises `TimeoutExpired`.
+    """
+    process: subprocess.Popen[bytes] | None = None
+    is_interrupted = False
+
+    def stop() -> None:
+        nonlocal is_interrupted
+        is_interrupted = True
+        if process is not None:
+            send_signal(process, signal.SIGTERM)
+
+    with call_on_interrupt(stop):
+        process = start(arguments, shell=shell, stdin=subprocess.PIPE, stdout=stdout, variables=variables)
+        if is_interrupted:
+            stop()
+        with process:
+            try:
+                # `communicate` ignores the error if the command does not read its stdin.
+                output, _ = process.communicate(text.encode(errors="surrogateescape"), timeout_seconds)
+            except subprocess.TimeoutExpired:
+                send_signal(process, signal.SIGKILL)
+                if not is_interrupted:
+                    raise
+    if is_interrupted:
+        raise KeyboardInterrupt
+    return process.returncode, output or b""
 
 
 def describe_exit(code: int) -> str:

@@ -8,12 +8,15 @@ may read only a part of the data always gets filtered results, and its handler m
 2. The caller asks the servers whether the token may still read an item of the previous result (`rules_to_check`).
 3. If it may, that item is really gone, and the next empty response reaches the handler. Otherwise the watch keeps waiting.
 
+A watch that writes a file treats each item that disappears from a filtered result in this way, even if other items remain.
+
 Source: Consul documentation (watches), and the error messages of `consul watch`.
 """
 
 import json
 import re
 from collections.abc import Iterator, Mapping
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from discovery.base.identifiers import compute_event_index
@@ -141,11 +144,14 @@ class WatchProgress:
     """State of a running watch: the last result for its handler, and whether a newer one is held back.
 
     `is_anonymous` says that the watch may have no token while ACLs are enabled. The servers then do not mark filtered results.
+    `guards_all_items` also holds back a result from which ACLs have removed only some items of the previous one.
     """
 
-    def __init__(self, query: WatchQuery, *, is_anonymous: bool = False) -> None:
+    def __init__(self, query: WatchQuery, *, is_anonymous: bool = False, guards_all_items: bool = False) -> None:
         self._query = query
-        self._trusts_header = not is_anonymous
+        # A Consul agent does not mark the responses to blocking queries for a service.
+        self._trusts_header = not (is_anonymous or guards_all_items)
+        self._guards_all_items = guards_all_items
         self._blocking: dict[str, str] = {}
         self._index = 0
         self._result = ""
@@ -155,7 +161,7 @@ class WatchProgress:
         self.rules_to_check: list[ReadRule] = []
         """Permissions that the caller must check after a response, if there are any. It then calls `record_permission`."""
         self.is_hidden = False
-        """Whether ACLs have emptied the current result."""
+        """Whether ACLs have emptied the current result, or removed a guarded item from it."""
 
     @property
     def params(self) -> dict[str, str | tuple[str, ...]]:
@@ -201,11 +207,17 @@ class WatchProgress:
         self._accepts_empty = self._accepts_unmarked = False
         self._is_marked = is_marked
         self.rules_to_check = []
+        if self._guards_all_items and is_marked and self._result and not is_accepted:
+            remaining = set(_list_rules_of_items(self._query.type, result))
+            previous = dict.fromkeys(_list_rules_of_items(self._query.type, self._result))
+            self.rules_to_check = [rule for rule in previous if rule not in remaining]
+            if self.rules_to_check:
+                return True
         if result not in _EMPTY_RESULTS or is_accepted or self._query.type == "key":
             self.is_hidden = False
         elif self._result and self._result not in _EMPTY_RESULTS:
             if is_marked or not self._trusts_header:
-                self.rules_to_check = _list_rules_of_first_item(self._query.type, self._result)
+                self.rules_to_check = list(_list_rules_of_items(self._query.type, self._result, limit=1))
                 return True
             self.is_hidden = False
         elif is_marked and not self._result and self._query.type == "keyprefix":
@@ -235,21 +247,28 @@ class WatchProgress:
         return 0.0
 
 
-def _list_rules_of_first_item(type_name: str, result: str) -> list[ReadRule]:
-    """Return the permissions that a token needs to see the first item of a result that is not empty."""
-    item = json.loads(result) if type_name == "services" else next(_decode_items(result))
-    match type_name:
-        case "keyprefix":
-            names = {"key": item["Key"]}
-        case "services":
-            names = {"service": next(iter(item))}
-        case "service":
-            names = {"node": item["Node"]["Node"], "service": item["Service"]["Service"]}
-        case "event":
-            names = {"event": item["Name"]}
-        case _:
-            names = {"node": item["Node"], "service": item.get("ServiceName")}
-    return [ReadRule(resource, name, is_prefix=False) for resource, name in names.items() if name]
+def _list_rules_of_items(type_name: str, result: str, limit: int | None = None) -> Iterator[ReadRule]:
+    """Yield the permissions that a token needs to see the first `limit` items of a list. A single object has no items."""
+    if type_name != "services" and not result.startswith("["):
+        return
+    for item in islice(json.loads(result) if type_name == "services" else _decode_items(result), limit):
+        match type_name:
+            case "keyprefix":
+                names = {"key": item["Key"]}
+            case "services":
+                names = {"service": item}
+            case "service":
+                names = {"node": item["Node"]["Node"], "service": item["Service"]["Service"]}
+            case "event":
+                names = {"event": item["Name"]}
+            case _:
+                names = {"node": item["Node"], "service": item.get("ServiceName")}
+        yield from (ReadRule(resource, name, is_prefix=False) for resource, name in names.items() if name)
+
+
+def is_empty(line: str) -> bool:
+    """Return whether a line for the handler has nothing that a user has stored. Every cluster has the service `consul`."""
+    return line.rstrip() in (*_EMPTY_RESULTS, '{"consul":[]}')
 
 
 def replace_undelivered(type_name: str, undelivered: str, result: str) -> str:
@@ -266,6 +285,9 @@ def _format_result(type_name: str, text: str) -> str:
     items = _decode_items(text)
     if type_name in _KEY_TYPES:
         items = ({field: pair.get(field, "") for field in _PAIR_FIELDS} for pair in items)
+    if type_name == "service":
+        # The API omits a port of 0, but `consul watch` prints it.
+        items = (item | {"Service": {**item["Service"], "Port": item["Service"].get("Port", 0)}} for item in items)
     if type_name == "key":
         return _ENCODER.encode(next(items, None))
     return f"[{','.join(map(_ENCODER.encode, items))}]"

@@ -2,16 +2,8 @@
 
 import contextlib
 import json
-import random
-import signal
-import subprocess
-import sys
-import time
-from collections.abc import Iterator
 from typing import Final
 
-from discovery.api_client.client import Client, RequestError, StatusError
-from discovery.base.backoff import Backoff
 from discovery.cli import subprocesses
 from discovery.cli.action import Action
 from discovery.cli.client import create_client, error_context
@@ -19,23 +11,15 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType
 from discovery.cli.output import JSON_FORMAT, print_json
+from discovery.cli.watching.results import LatestResult, Reading, Wait, read_results
 from discovery.model import read_purposes
-from discovery.model.watches import (
-    FIRST_RETRY_SECONDS,
-    HIDDEN_HEADER,
-    INDEX_VARIABLE,
-    MAX_RETRY_SECONDS,
-    WATCH_TYPES,
-    ReadRule,
-    WatchProgress,
-    WatchQuery,
-    build_query,
-)
+from discovery.model.watches import INDEX_VARIABLE, MAX_RETRY_SECONDS, WATCH_TYPES, WatchQuery, build_query
+from discovery.syntax.duration import Duration, InvalidDuration
 from discovery.syntax.go_text import parse_bool
+lazy from discovery.cli.watching.file_updater import FileUpdater
 
 _TEXT_FLAGS: Final = ("filter", "key", "name", "prefix", "service", "service-id", "state")
-_FILTER_HEADERS: Final = (HIDDEN_HEADER.lower(), "x-consul-results-filtered-by-acls")
-"""Consul's agents send only the second header."""
+_FILE_WAIT: Final = "1s:10s"
 
 
 def _build_query(args: Arguments) -> WatchQuery:
@@ -53,92 +37,47 @@ def _build_query(args: Arguments) -> WatchQuery:
         raise (CommandError if args.text("type") else UsageError)(str(error)) from None
 
 
+def _parse_wait(text: str) -> Wait:
+    """Parse `MIN` or `MIN:MAX`, as consul-template does. Raise `CommandError`."""
+    quiet, colon, longest = text.partition(":")
+    with contextlib.suppress(InvalidDuration):
+        seconds = Duration.parse(quiet).seconds
+        wait = Wait(seconds, Duration.parse(longest).seconds if colon else 4 * seconds)
+        if 0 <= wait.quiet_seconds <= wait.max_seconds:
+            return wait
+    raise CommandError(f'invalid value "{text}" for flag -wait: expected MIN or MIN:MAX with MIN at most MAX, such as 1s:5s')
+
+
 def _watch(args: Arguments) -> None:
     query = _build_query(args)
+    wait = _parse_wait(args.text("wait") or _FILE_WAIT)
+    if not 0 < args.duration("timeout").seconds <= 24 * 3600:
+        raise CommandError(f'invalid value "{args.duration("timeout")}" for flag -timeout: expected more than 0s and at most 24h')
     client = create_client(args)._replace(purpose=read_purposes.WATCH, empty_results=None)
-    with error_context("Error querying Consul agent"):
-        client.get("/v1/agent/self")
     with contextlib.suppress(KeyboardInterrupt), subprocesses.raise_on_interrupt():
-        for index, result in _watch_results(query, client, is_single=not args.positional):
-            if not args.positional:
-                print_json(json.loads(result))
-                return
-            _run_program(args, index, result)
+        if args.text("output"):
+            FileUpdater(args, query, client, wait).run()
+        with error_context("Error querying Consul agent"):
+            client.get("/v1/agent/self")
+        readings = read_results(query, client, is_single=not args.positional)
+        if not args.positional:
+            print_json(json.loads(next(each.result for each in readings if each.result)))
+        elif args.text("wait"):
+            latest = LatestResult(query.type, readings, wait)
+            while True:
+                _run_handler(args, latest.take(MAX_RETRY_SECONDS))
+        else:
+            for reading in readings:
+                _run_handler(args, reading)
 
 
-def _watch_results(query: WatchQuery, client: Client, *, is_single: bool) -> Iterator[tuple[int, str]]:
-    """Yield the index and the result, first immediately and then after each change.
-
-    A failed request is reported and retried. A result that ACLs have emptied is skipped, or raises `CommandError` if `is_single`.
-    """
-    progress = WatchProgress(query, is_anonymous=not client.endpoint.token_source)
-    backoff = Backoff(first_seconds=FIRST_RETRY_SECONDS, max_seconds=MAX_RETRY_SECONDS)
-    has_warned = False
-    while True:
-        try:
-            response = client.get(query.path, progress.params, accept=query.statuses)
-            is_marked = not response.headers.isdisjoint(_FILTER_HEADERS)
-            result = progress.record_response(response.status, response.index, response.body, is_marked=is_marked)
-            if progress.rules_to_check:
-                time.sleep(progress.record_permission(_may_read(client, progress.rules_to_check)))
-        except (RequestError, ValueError) as error:
-            progress.record_failure()
-            pause = backoff.advance(random.Random())
-            print(f"Watch (type: {query.type}) errored: {error}, retry in {pause:.0f}s", file=sys.stderr, flush=True)
-            time.sleep(pause)
-            continue
-        backoff.reset()
-        if progress.is_hidden and not has_warned:
-            explanation = _explain_hidden(query, client.endpoint.token_source)
-            if is_single:
-                raise CommandError(f"Error! {explanation}")
-            print(f"Warning: {explanation}", file=sys.stderr, flush=True)
-        has_warned = progress.is_hidden
-        if result is not None:
-            yield response.index, result
-
-
-def _may_read(client: Client, rules: list[ReadRule]) -> bool | None:
-    """Return whether the token has all `rules`, or None if the agent rejects the question, as it does without ACLs."""
-    queries = [{"Resource": rule.resource, "Segment": rule.name, "Access": "read"} for rule in rules]
-    try:
-        return all(result["Allow"] for result in client.post("/v1/internal/acl/authorize", queries).json())
-    except StatusError as error:
-        if error.status in (401, 403, 404, 405):
-            return None
-        raise
-
-
-def _explain_hidden(query: WatchQuery, token_source: str | None) -> str:
-    token = f"the token from {token_source}" if token_source else "the agent's acl.tokens.default, or else the anonymous token"
-    return (
-        f"The result of the {query.type} watch ({query.path}) is empty and may be filtered by ACLs. It uses {token}. "
-        f"Pass a token that may read {query.describe_needed_rules()}."
-    )
-
-
-def _run_program(args: Arguments, index: int, result: str) -> None:
-    """Run the command with the result on its stdin. Raise `CommandError` if it fails."""
-    process: subprocess.Popen[bytes] | None = None
-    is_interrupted = False
-
-    def stop() -> None:
-        nonlocal is_interrupted
-        is_interrupted = True
-        if process is not None:
-            subprocesses.send_signal(process, signal.SIGTERM)
-
-    variables = {INDEX_VARIABLE: str(index)}
-    with subprocesses.call_on_interrupt(stop):
-        process = subprocesses.start(args.positional, shell=args.flag("shell"), stdin=subprocess.PIPE, variables=variables)
-        if is_interrupted:
-            stop()
-        # `communicate` ignores the error if the command does not read its stdin.
-        process.communicate(result.encode(errors="surrogateescape"))
-    if is_interrupted:
-        raise KeyboardInterrupt
-    if process.returncode:
-        raise CommandError(f"Error executing handler: {subprocesses.describe_exit(process.returncode)}")
+def _run_handler(args: Arguments, reading: Reading | None) -> None:
+    """Run the handler if there is a new result. Raise `CommandError` if it fails."""
+    if reading and reading.result:
+        variables = {INDEX_VARIABLE: str(reading.result_index)}
+        code, _ = subprocesses.run(args.positional, shell=args.flag("shell"), text=reading.result, variables=variables)
+        if code:
+            raise CommandError(f"Error executing handler: {subprocesses.describe_exit(code)}")
 
 
 WATCH: Final = Action(
@@ -166,9 +105,58 @@ WATCH: Final = Action(
             needs=(ARGUMENTS,),
             is_dispensable=True,
         ),
+        Flag(
+            "wait",
+            help="Time without a change after which the handler runs, and the maximum delay, which defaults to four times as "
+            f"much. The default is {_FILE_WAIT} with -output, and otherwise no delay.",
+            metavar="min[:max]",
+            needs=(ARGUMENTS,),
+        ),
+        Flag(
+            "output",
+            help="File to replace with the handler's output, if that differs. It keeps its owner and mode.",
+            metavar="path",
+            needs=(ARGUMENTS,),
+            refuses_empty=True,
+            refuses_repeat=True,
+        ),
+        Flag(
+            "check",
+            help="Shell command that validates the installed file. If it fails, the old file is restored.",
+            metavar="command",
+            needs=("output",),
+            refuses_empty=True,
+            refuses_repeat=True,
+        ),
+        Flag(
+            "then",
+            help="Shell command to run after the file has changed and passed the check. It is repeated until it succeeds.",
+            metavar="command",
+            needs=("output",),
+            refuses_empty=True,
+            refuses_repeat=True,
+        ),
+        Flag(
+            "timeout",
+            FlagType.DURATION,
+            "Time after which the handler, -check or -then is killed and counts as failed.",
+            default=Duration.parse("1m"),
+            needs=("output",),
+        ),
+        Flag(
+            "report",
+            FlagType.BOOL,
+            "Register a service that is critical while the file is out of date. For web.conf, its name is watch-web-conf.",
+            needs=("output",),
+        ),
     ),
     "The handler receives the data as JSON on stdin, and its index in the CONSUL_INDEX environment variable. Without a "
-    "handler, the command prints the current data and exits.",
+    "handler, the command prints the current data and exits. A failed handler ends the watch, except with -output, which "
+    "keeps the old file and retries.",
     own_arguments=0,
-    examples=("-type=service -service=web", "-type=key -key=app/port ./reload.sh"),
+    examples=(
+        "-type=service -service=web",
+        "-type=key -key=app/port ./reload.sh",
+        "-type=service -service=web -output=web.conf -check='nginx -t' -then='nginx -s reload' ./render",
+    ),
 )
