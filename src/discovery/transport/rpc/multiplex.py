@@ -49,7 +49,6 @@ class MultiplexedConnection(Connection):
         """Task that processes the waiting data. This reference keeps it alive."""
         self._handlers: dict[type[yamux.Event], Callable[[Any], None]] = {
             yamux.StreamOpened: lambda event: self.stream_opened(event.stream_id),
-            yamux.DataReceived: lambda event: self.stream_data_received(event.stream_id, event.data),
             yamux.StreamEnded: lambda event: self.stream_ended(event.stream_id),
             yamux.StreamReset: lambda event: self.stream_reset(event.stream_id),
             yamux.PingAcknowledged: lambda event: self._on_ping_acknowledged(event.value),
@@ -111,6 +110,8 @@ class MultiplexedConnection(Connection):
                 _limited_log.warning("closing connection, the peer does not read", peer=self.peer)
                 self.transport.abort()
                 return
+            if not self.session.has_output:
+                break
             if runtime.monotonic() > end:
                 self.schedule_flush()
                 break
@@ -179,7 +180,10 @@ class MultiplexedConnection(Connection):
             self.transport.close()
             return
         for event in events:
-            self._handlers[type(event)](event)
+            if isinstance(event, yamux.DataReceived):
+                self.stream_data_received(event.stream_id, event.data)
+            else:
+                self._handlers[type(event)](event)
         if self.session.has_output:
             self.schedule_flush()
 
