@@ -20,6 +20,7 @@ from pathlib import Path
 
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.storage.files import TEMPORARY_FILES, atomic_write, fsync_dir, make_directory
+from discovery.syntax.user_files import InvalidFile, decode_json
 
 
 class OutputFile:
@@ -72,7 +73,7 @@ class OutputFile:
         A deletion that the watch has missed until its tombstone expired looks the same, and needs the operator's confirmation.
         """
         path = self._state / "index"
-        last = json.loads(path.read_bytes()).get(query, 0) if path.exists() else 0
+        last = decode_json(str(path), path.read_bytes()).get(query, 0) if path.exists() else 0
         is_lost = is_empty and index < last
         required = math.inf if is_lost else index * (not is_empty)
         if required != last:
@@ -80,7 +81,7 @@ class OutputFile:
         if is_lost:
             raise CommandError(
                 "the result is empty and has a lower index than before, so the servers may have lost their data. "
-                f"Restore a backup or, if the result is correct, delete {path}"
+                f"If the result is correct, delete {path} to accept it. The file then loses its current content"
             )
 
     def _restore(self) -> None:
@@ -116,3 +117,5 @@ def open_output(name: str) -> Iterator[OutputFile]:
     except OSError as error:
         error.filename = error.filename or path
         raise CommandError(format_file_error("write", error)) from None
+    except InvalidFile as error:
+        raise CommandError(str(error)) from None
