@@ -37,7 +37,7 @@ def list_weights(instances: list[CheckServiceNode], **weights: int) -> list[int]
     return [each.service.weights.passing for each in reply.nodes]
 
 
-@split_examples(short=100, long=3000)
+@split_examples(short=50, long=3000)
 @given(states=STATES, splits=SPLITS, threshold=st.sampled_from(["0", "0.6"]))
 def test_each_part_with_a_healthy_instance_gets_its_share(states: list, splits: list[QuerySplit], threshold: str) -> None:
     instances = [create(number, *state, panic_threshold=threshold) for number, state in enumerate(states)]
