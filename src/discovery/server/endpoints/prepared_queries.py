@@ -327,7 +327,7 @@ async def _execute(
         query = replace(query, dns=replace(query.dns, ttl=""))
     # A limit applies to the part that is drawn.
     response = await executor.execute(query, replace(request, limit=0) if query.service.splits else request)
-    if response.splits and not request.all_splits:
+    if not request.all_splits and response.splits:
         response = draw_part(response, executor.rng.random(), limit=max(request.limit, 0))
     return server.build_reply(partial(replace, response), request, 0)
 

@@ -1,12 +1,13 @@
 clients="10.0.0.5 10.0.0.6" start_cluster
 # The service takes a second to start. Its check may keep the old result meanwhile.
+# The kernel accepts a TCP check, so a busy machine does not make a running instance critical.
 cat >restart-web <<'END'
 test ! -e /run/web.pid || kill "$(cat /run/web.pid)"
 (sleep 1 && exec python3.15 -m http.server -d /run 8080) >/dev/null 2>&1 &
 echo $! >/run/web.pid
 END
 echo "service { name = \"web\", port = 8080, token = \"$CONSUL_HTTP_TOKEN\"
-  check { http = \"http://localhost:8080\", interval = \"3s\", timeout = \"1s\" } }" >web.hcl
+  check { tcp = \"127.0.0.1:8080\", interval = \"2s\", timeout = \"2s\" } }" >web.hcl
 for host in 10.0.0.5 10.0.0.6; do
     scp restart-web web.hcl root@$host:/run/
     ssh root@$host "sh /run/restart-web && discovery services register -token=$CONSUL_HTTP_TOKEN /run/web.hcl"
