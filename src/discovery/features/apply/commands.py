@@ -197,7 +197,7 @@ def _export(args: Arguments, root: Path) -> None:
             write_files(root, files)
         except OSError as error:
             raise CommandError(f"Error writing the export: {format_file_error('write', error)}") from None
-    print(f"Exported to {root}: " + ", ".join(f"{name} ({len(rows)})" for name, rows in objects.items() if rows))
+    print(f"Exported to {root}: " + ", ".join(f"{name} ({len(rows)})" for name, rows in objects.items() if rows), flush=True)
     print("The files may contain secrets. Review them before you commit them.", file=sys.stderr)
 
 
