@@ -9,7 +9,7 @@ from discovery.state.catalog.claims import ClaimTable
 from .history import FIRST_EXCLUSIVE_SEED, Result, Step, simulate
 from .workloads.exclusive_names import ExclusiveNames
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 def run_history() -> Result:
@@ -25,7 +25,6 @@ def test_exclusive_name_moves_only_for_a_reason_in_a_fleet() -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.long
 def test_planted_second_holder_is_found() -> None:
     with mock.patch.object(ClaimTable, "get_mark", return_value="holder"):
         result = run_history()
@@ -33,7 +32,6 @@ def test_planted_second_holder_is_found() -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.long
 def test_planted_loss_of_the_queue_is_found() -> None:
     settle = ClaimTable.settle
 
