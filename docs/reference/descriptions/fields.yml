@@ -496,6 +496,7 @@ CheckServiceNode, InstanceWithNullLists:
   Node: Node that runs the instance.
   Service: The service instance.
   Checks: Node checks, followed by the instance's service checks.
+  Exclusive: For an exclusive name, `holder` or `standby`. Lookups of healthy instances return only the holder.
 GatewayService:
   Gateway: The gateway.
   Service: Service that the gateway handles.

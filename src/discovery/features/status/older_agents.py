@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from discovery.api_client.client import Client
+from discovery.api_client.client import Client, Params
 from discovery.api_client.wording import format_names
 from discovery.model.capabilities import EXCLUSIVE_NAMES, SPLITS
 from discovery.model.selection.exclusive import EXCLUSIVE_KEY, TRUE_TEXTS
@@ -33,7 +33,7 @@ def describe_older_agents(client: Client, splits: Sequence[str], list_exclusive:
 def list_exclusive_names(client: Client) -> list[str]:
     """Return the services that ask for an exclusive name. Servers of every release can tell. Raises `RequestError`."""
     asks = f'"{EXCLUSIVE_KEY}" in ServiceMeta and ServiceMeta.{EXCLUSIVE_KEY} matches "^({"|".join(sorted(TRUE_TEXTS))})$"'
-    params = {"filter": f'ServiceKind != "connect-proxy" and {asks}', "stale": True}
+    params: Params = {"filter": f'ServiceKind != "connect-proxy" and {asks}', "stale": True}
     return sorted(client._replace(empty_results=None).get("/v1/catalog/services", params).json())
 
 
