@@ -104,6 +104,11 @@ def reports_unreachable_server(text: str) -> bool:
     return find_kind(text) is ErrorKind.NO_LEADER and "cannot be reached" in text
 
 
+def reports_unknown_field(text: str, field: str) -> bool:
+    """Return whether an agent has rejected a request body because it does not know `field`."""
+    return text == f'Request decode failed: json: unknown field "{field}"'
+
+
 def find_reset_index(text: str) -> str | None:
     """Return the reset index from the error text of a rejected ACL bootstrap, or None for any other text.
 

@@ -54,7 +54,10 @@ def _read_services(client: Client, node: str) -> Any:
 
 
 def find_instances(client: Client, node: str, name: str) -> dict[str, str]:
-    """Find the agent's instances of a service, or the one instance with this ID. Return the name of the service for each ID."""
+    """Find the agent's instances of a service, or the one instance with this ID. Return the name of the service for each ID.
+
+    Raises `CommandError` if there is none.
+    """
     names = {service_id: service["Service"] for service_id, service in _read_services(client, node).items()}
     found = {service_id: service for service_id, service in names.items() if fold(name) in (fold(service), fold(service_id))}
     if not found:

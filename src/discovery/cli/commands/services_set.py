@@ -3,6 +3,7 @@
 from typing import Any, Final
 
 from discovery.api_client.client import Client, RequestError, StatusError
+from discovery.base.error_texts import reports_unknown_field
 from discovery.base.identifiers import fold
 from discovery.cli.action import ArgumentFirstAction
 from discovery.cli.client import error_context
@@ -49,8 +50,8 @@ def _send(client: Client, node: str, service_id: str, change: dict[str, object])
             return send_command(client, node, "override", ServiceID=service_id, Override=change).json()["Service"]
         return client.put(f"/v1/agent/service/override/{service_id}", change).json()
     except StatusError as error:
-        # Other agents know neither the route nor the action.
-        if error.status == 405 or (error.status == 400 and '"override"' in error.text.lower()):
+        # Other agents know neither the route nor the field.
+        if error.status == 405 or reports_unknown_field(error.text, "Override"):
             raise RequestError("This agent runs Consul or a release without overrides", "Upgrade it, and try again.") from None
         raise
 
