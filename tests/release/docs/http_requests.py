@@ -60,6 +60,7 @@ OBJECTS: list[tuple[str, object]] = [
     ("PUT /v1/event/fire/deploy", None),
     ("POST /v1/query", _QUERY),
     ("POST /v1/query", _UNNAMED_QUERY),
+    ("POST /v1/query", {"Name": "canary", "Service": {"Service": "web", "Splits": [{"Tags": ["green"], "Weight": 1}]}}),
     ("POST /v1/peering/token", {"PeerName": "east"}),
     ("GET /v1/health/service/web", None),
 ]

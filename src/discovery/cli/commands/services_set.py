@@ -3,6 +3,7 @@
 from typing import Any, Final
 
 from discovery.api_client.client import Client, RequestError, StatusError
+from discovery.base.error_kinds import ErrorKind
 from discovery.base.error_texts import reports_unknown_field
 from discovery.base.identifiers import fold
 from discovery.cli.action import ArgumentFirstAction
@@ -51,7 +52,8 @@ def _send(client: Client, node: str, service_id: str, change: dict[str, object])
         return client.put(f"/v1/agent/service/override/{service_id}", change).json()
     except StatusError as error:
         # Other agents know neither the route nor the field.
-        if error.status == 405 or reports_unknown_field(error.text, "Override"):
+        has_no_route = error.status in (404, 405) and error.kind is not ErrorKind.NOT_REGISTERED
+        if has_no_route or reports_unknown_field(error.text, "Override"):
             raise RequestError("This agent runs Consul or a release without overrides", "Upgrade it, and try again.") from None
         raise
 
