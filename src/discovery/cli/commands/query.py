@@ -6,6 +6,7 @@ from typing import Any, Final
 from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.api_client.replies import decode_reply
 from discovery.base.error_kinds import UNAVAILABLE_KINDS, ErrorKind
+from discovery.base.error_texts import reports_unknown_field
 from discovery.base.identifiers import fold
 from discovery.base.structs import replace
 from discovery.cli.action import Action, Group
@@ -92,7 +93,7 @@ def _write_query(client: Client, body: dict[str, Any]) -> None:
         else:
             client.post("/v1/query", body)
     except StatusError as error:
-        if error.kind in UNAVAILABLE_KINDS or 'unknown field "Splits"' in error.text:
+        if error.kind in UNAVAILABLE_KINDS or reports_unknown_field(error.text, "Splits"):
             raise RequestError(error.problem, "This agent or a server is too old for splits. Upgrade it.") from None
         raise
 
