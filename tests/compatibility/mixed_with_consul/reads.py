@@ -131,7 +131,7 @@ REQUIRED: Final = {
 FLAG: Final = ("",)
 VALUES: Final[dict[str, tuple[str, ...]]] = {
     **dict.fromkeys(("pretty", "stale", "consistent", "leader", "cached", "expanded", "raw", "keys", "recurse"), FLAG),
-    **dict.fromkeys(("global", "prefer-zone", "status-times", "pem", "merge-central-config"), FLAG),
+    **dict.fromkeys(("global", "prefer-zone", "status-times", "pem", "merge-central-config", "weighted"), FLAG),
     **dict.fromkeys(("passing", "connect", "local-only"), ("true", "false")),
     **dict.fromkeys(("source", "destination", "name"), ("web", "db", "*", "none")),
     "dc": ("dc1", "none"),

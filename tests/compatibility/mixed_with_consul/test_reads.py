@@ -307,7 +307,7 @@ TEXT_FIELDS: Final = {
     "servicename": "ServiceName",
 }  # fmt: skip
 APPLIED_BY_CLIENT: Final = {
-    "pretty", "cached", "leader", "consistent", "max_stale", "wait", "passing", "prefer-zone", "status-times",
+    "pretty", "cached", "leader", "consistent", "max_stale", "wait", "passing", "prefer-zone", "status-times", "weighted",
 }  # fmt: skip
 
 
