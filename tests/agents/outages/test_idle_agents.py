@@ -16,6 +16,7 @@ from tests.framework.virtual.agents import current_links, run_virtual_agents
 from tests.framework.waiting import until
 
 TOKEN: Final = "11111111-7b3c-4d58-9e21-0c4b8f7a6d13"
+ACCESSOR: Final = "22222222-7b3c-4d58-9e21-0c4b8f7a6d13"
 RULES: Final = 'service_prefix "" { policy = "read" } node_prefix "" { policy = "read" } agent_prefix "" { policy = "read" }'
 ANSWERED_BY_AGENT: Final = f"/v1/agent/self?token={TOKEN}"
 TTL_SECONDS: Final = 30
@@ -52,7 +53,7 @@ def run_cluster(directory: Path, servers: int, acl: str = "", **token: Any) -> I
     flags = (f'-hcl=acl {{ enabled = true default_policy = "deny" {acl} {tokens} }}',)
     with running(Cluster(directory, servers, clients=1, flags=flags)) as cluster:
         cluster.leader().http("PUT", "/v1/acl/policy", {"Name": "app", "Rules": RULES})
-        fields = {"AccessorID": TOKEN.replace("1", "2"), "SecretID": TOKEN, "Policies": [{"Name": "app"}], **token}
+        fields = {"AccessorID": ACCESSOR, "SecretID": TOKEN, "Policies": [{"Name": "app"}], **token}
         cluster.leader().http("PUT", "/v1/acl/token", fields)
         stay_idle(cluster.clients[0], 10, pause_seconds=1)
         yield cluster
@@ -66,7 +67,7 @@ def stay_idle(client: Agent, seconds: int, pause_seconds: int = 30) -> None:
 
 
 def revoke(server: Agent) -> None:
-    server.http("DELETE", f"/v1/acl/token/{TOKEN.replace('1', '2')}")
+    server.http("DELETE", f"/v1/acl/token/{ACCESSOR}")
 
 
 def wait_for_rejection(client: Agent, seconds: float) -> None:
@@ -85,6 +86,9 @@ def test_idle_agent_causes_few_requests_and_calls(tmp_path: Path, requests: Requ
         # The agent reports its coordinate every 15 to 30 seconds in a pool this small.
         assert counts.total() - counts["Coordinate.Update"] <= 3 * minutes
         assert calls.total() <= 850 * minutes, calls.most_common(20)
+
+        last_uses = cluster.leader().http("GET", "/v1/internal/acl/token-use")["LastUses"]
+        assert max(last_uses.values()) - last_uses[ACCESSOR] <= TTL_SECONDS
 
         revoke(cluster.leader())
         wait_for_rejection(cluster.clients[0], 1)

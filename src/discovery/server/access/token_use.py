@@ -1,11 +1,14 @@
 """Record of the last use of each token on one server, so that operators can delete unused ones.
 
-The server records the tokens that it checks, and those whose permissions client agents request. A file keeps the record during a
+The server records the tokens that it checks, and those whose permissions client agents request or watch. A file keeps the record during a
 restart.
 """
 
 import asyncio
 import logging
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -15,7 +18,7 @@ from discovery.model.acl import TokenUse
 from discovery.replication.store_reader import StoreReader
 from discovery.state.store import StateStore
 from discovery.storage.files import atomic_write
-from discovery.tasks import DATA_THREADS
+from discovery.tasks import DATA_THREADS, runtime
 from discovery.telemetry import fields
 
 _SAVE_SECONDS: Final = 3600.0
@@ -32,13 +35,26 @@ class TokenUseLog:
     def __init__(self, now: float, file: Path | None = None, log: logging.Logger | None = None) -> None:
         self.last_uses: dict[str, float] = {}
         """Time of each token's last use in seconds since 1970, by accessor. The resolver updates it for each request."""
+        self._watches: Counter[str] = Counter()
         self._since = now
         self._file = file
         self._log = log or logging.getLogger(__name__)
         self._load()
 
     def report(self) -> TokenUse:
-        return TokenUse(self._since, self.last_uses.copy())
+        return TokenUse(self._since, self.last_uses | dict.fromkeys(self._watches, runtime.time()))
+
+    @contextmanager
+    def record_watch(self, accessor: str) -> Iterator[None]:
+        """Count a token as in use for a `with` block, in which a client agent checks requests with it and does not say so."""
+        self._watches[accessor] += 1
+        try:
+            yield
+        finally:
+            self.last_uses[accessor] = runtime.time()
+            self._watches[accessor] -= 1
+            if not self._watches[accessor]:
+                del self._watches[accessor]
 
     def _load(self) -> None:
         """Add the uses from before the restart."""

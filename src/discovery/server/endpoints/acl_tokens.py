@@ -1,5 +1,6 @@
 """`ACL.Token*`: tokens, and the permissions that client agents fetch."""
 
+from contextlib import nullcontext
 from typing import Final
 
 from msgspec.structs import replace
@@ -143,7 +144,9 @@ async def _read_permissions(service: AclService, request: a.PermissionsRequest) 
         row = acl.find_token(secret)
         return QueryResult(acl.permissions_index(row), None, acl.permissions_topics(row))
 
-    result = await service.query(request, read, None)
+    watched = await service.read(AccessControl.find_token, secret) if request.min_query_index else None
+    with service.resolver.uses.record_watch(watched.accessor) if watched else nullcontext():
+        result = await service.query(request, read, None)
     row = await service.resolver.resolve_token(secret)
     if row is None and secret == ANONYMOUS_SECRET:
         row = TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET)
