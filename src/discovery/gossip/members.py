@@ -115,7 +115,7 @@ def find_incompatibility(local_node: Node, other: NodeRecord) -> str | None:
     A node that is not alive is not checked. Remote nodes are never compared with each other, because one member with unusual
     versions would then keep all other nodes from joining.
     """
-    if other.state != NodeState.ALIVE or len(other.vsn) != VSN_SIZE:
+    if other.state != NodeState.ALIVE or len(other.vsn) != VSN_SIZE or other.vsn == local_node.vsn:
         return None
     versions = ((local_node.name, local_node.vsn), (other.name, other.vsn))
     for first, what in ((0, "protocol"), (3, "delegate protocol")):

@@ -183,9 +183,12 @@ class _MemberState(msgspec.Struct, eq=False):
     status: MemberStatus
     status_ltime: int = 0
     left_at: float = 0.0
+    meta: bytes = b""
+    """Encoded form of `tags`."""
 
     def update(self, node: Node) -> None:
         self.tags = decode_tags(node.meta)
+        self.meta = node.meta
         self.address = node.address
         self.vsn = node.vsn
 
@@ -572,19 +575,27 @@ class Serf:
 
     def check_merge(self, nodes: Sequence[NodeRecord]) -> str | None:
         try:
-            self._options.merge_check([_to_member(node) for node in nodes if len(node.vsn) == VSN_SIZE])
+            self._options.merge_check([self._to_member(node) for node in nodes if len(node.vsn) == VSN_SIZE])
         except (RefusedMerge, MalformedMessage) as error:
             return str(error)
         return None
 
     def check_newcomer(self, node: NodeRecord, now: float) -> str | None:
         try:
-            newcomer = _to_member(node)
+            newcomer = self._to_member(node)
             twin = self._find_twin(newcomer, now)
             self._options.merge_check([newcomer] if twin is None else [twin, newcomer])
         except (RefusedMerge, MalformedMessage) as error:
             return str(error)
         return None
+
+    def _to_member(self, node: NodeRecord) -> Member:
+        """Convert a node from a push/pull or an alive message to the `Member` that `merge_check` gets."""
+        # A join may list thousands of members that this node knows already.
+        known = self._members.get(node.name)
+        tags = known.tags if known is not None and known.meta == node.meta else decode_tags(node.meta)
+        status = MemberStatus.LEFT if node.state == NodeState.LEFT else MemberStatus.NONE
+        return _create_member(node.name, (format_ip(node.addr), node.port), tags, status, node.vsn)
 
     def _find_twin(self, newcomer: Member, now: float) -> Member | None:
         """Return the other live member whose identity tag has the same value as that of `newcomer`, or None.
@@ -1009,12 +1020,6 @@ def _read_tag(meta: bytes, key: str) -> str:
         return decode_tags(meta).get(key, "")
     except MalformedMessage:
         return ""
-
-
-def _to_member(node: NodeRecord) -> Member:
-    """Convert a node from a push/pull or an alive message to the `Member` that `merge_check` gets."""
-    status = MemberStatus.LEFT if node.state == NodeState.LEFT else MemberStatus.NONE
-    return _create_member(node.name, (format_ip(node.addr), node.port), decode_tags(node.meta), status, node.vsn)
 
 
 def _run_once(action: Callable[[float], None]) -> Callable[[float], None]:
