@@ -232,13 +232,13 @@ class SimulatedAgent:
         self._watched = ["web", *(f"app-{each}" for each in self.rng.sample(range(self._small_services), WATCHED_SERVICES - 1))]
         self.rng.shuffle(self._watched)
         self._queries = itertools.cycle([bytes(DNSRecord.question(f"{name}.service.consul").pack()) for name in self._watched])
-        self._is_in_pool = False
+        self._is_in_pool = self._knows_pool = False
         self.has_synced = asyncio.Event()
         self.renewed_at: float | None = None
 
     async def start(self, *, is_in_pool: bool) -> None:
         """Start the agent. With `is_in_pool`, it skips its first join."""
-        self._is_in_pool = is_in_pool
+        self._is_in_pool = self._knows_pool = is_in_pool
         await self.mode.start()
         for server in self._fleet.pool.servers.values():
             self.on_server_changed(server)
@@ -371,12 +371,13 @@ class SimulatedAgent:
         if address in self._fleet.closed_hosts:
             return False
         try:
-            if is_rejoin:
+            if is_rejoin and self._knows_pool:
                 counts["short push/pulls"] += 1
                 if await pool.exchange_records(self.number, address):
                     return True
             counts["full push/pulls"] += 1
-            await pool.join(self.number, address)
+            await pool.join(self.number, address, knows_pool=self._knows_pool)
+            self._knows_pool = True
         except OSError:
             return False
         return True

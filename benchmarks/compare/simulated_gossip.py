@@ -229,16 +229,18 @@ class RelayingPool(SimulatedPool):
         await self._tasks.cancel_all()
         await super().close()
 
-    async def join(self, number: int, address: str) -> None:
-        """Exchange the state of the pool with a real agent. Raises `OSError`."""
-        await self._exchange(number, address, self._join_state)
+    async def join(self, number: int, address: str, *, knows_pool: bool) -> None:
+        """Exchange the state of the pool with a real agent. A new process knows only itself. Raises `OSError`."""
+        await self._exchange(number, address, self._join_state if knows_pool else self._encode_own_state(number, is_join=True))
 
     async def exchange_records(self, number: int, address: str) -> bool:
         """Make a short push/pull, and return whether the real agent knows the member. Raises `OSError`."""
-        name = f"{NAME_PREFIX}{number}"
-        header = bytes([PUSH_PULL]) + pack({"Nodes": 1, "UserStateLen": 0, "Join": False})
-        record = pack(self._describe(number) | {"Name": name, "State": int(NodeState.ALIVE)})
-        return pack(name) in await self._exchange(number, address, header + record)
+        reply = await self._exchange(number, address, self._encode_own_state(number, is_join=False))
+        return pack(f"{NAME_PREFIX}{number}") in reply
+
+    def _encode_own_state(self, number: int, *, is_join: bool) -> bytes:
+        header = bytes([PUSH_PULL]) + pack({"Nodes": 1, "UserStateLen": 0, "Join": is_join})
+        return header + pack(self._describe(number) | {"Name": f"{NAME_PREFIX}{number}", "State": int(NodeState.ALIVE)})
 
     async def _exchange(self, number: int, address: str, request: bytes) -> bytes:
         """Send a request on a new stream, and return the reply. Only a short one is decompressed."""
