@@ -1,7 +1,7 @@
 """Record of the last use of each token on one server, so that operators can delete unused ones.
 
-The server records the tokens that it checks, and those whose permissions client agents request or watch. A file keeps the record during a
-restart.
+The server records the tokens that it checks, and those whose permissions client agents request or watch. A file keeps the record
+during a restart.
 """
 
 import asyncio
