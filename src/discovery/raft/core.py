@@ -488,7 +488,7 @@ class Raft:
             self._messages
             or (apply and log.applying < min(log.committed, log.persisted))
             or log.new_reads
-            or (write and self._persistence.has_pending(HardState(self.term, self.vote)))
+            or (write and self._persistence.has_pending(self.term, self.vote))
             or (self._leader is not None and self._leader.has_ready(self._now))
             or self._snapshots_to_send
             or self._reads_released
@@ -509,7 +509,7 @@ class Raft:
             self._reads_released += self._leader.take_released_reads()
         ready.messages = self._messages
         self._messages = []
-        if write:
+        if write and self._persistence.has_pending(self.term, self.vote):
             self._persistence.start(ready, HardState(self.term, self.vote), with_entries=self._installing is None)
         ready.snapshots_to_send = self._snapshots_to_send
         self._snapshots_to_send = []
@@ -518,7 +518,8 @@ class Raft:
         ready.reads_failed = self._reads_failed
         self._reads_failed = []
         if self._installing is None:
-            ready.committed = self._log.take_committed(self.options.max_apply_bytes) if apply else ()
+            if apply and self._log.applying < self._log.committed:
+                ready.committed = self._log.take_committed(self.options.max_apply_bytes)
         elif not self._install_announced:
             ready.install_snapshot = self._installing
             self._install_announced = True
@@ -534,7 +535,7 @@ class Raft:
         """
         if message.target != self.server_id or message.sender == self.server_id:
             return
-        if isinstance(message, AppendEntries):
+        if isinstance(message, AppendEntries) and message.entries:
             _check_entries(message)
         elif isinstance(message, VoteReply) and self.leader_id is None:
             # A sender that has lost its log has lost its term too, so its reply usually counts as stale.
@@ -808,12 +809,12 @@ class Raft:
         if log.term_at(prev_index) != prev_term:
             self._refuse_append(message.sender, prev_index, prev_term)
             return
-        new_entries = entries[log.find_first_conflict(entries) :]
-        if new_entries:
+        if entries and (new_entries := entries[log.find_first_conflict(entries) :]):
             log.append(new_entries)
         match_index = prev_index + len(entries)
         log.commit_to(max(log.committed, min(message.commit, match_index)))
-        self._acknowledge(message.sender, match_index)
+        if not message.is_notice:
+            self._acknowledge(message.sender, match_index)
 
     def _check_committed_entries(self, message: AppendEntries) -> None:
         """Raise `MalformedMessage` if an append contradicts entries that are committed here."""

@@ -387,12 +387,14 @@ class Leader:
             self._send_snapshot(peer, progress, now)
             return False
         entries: tuple[Entry, ...] = ()
-        if not progress.window.is_full():
+        if next_index <= log.last_index and not progress.window.is_full():
             entries = log.slice(next_index, log.last_index, self._options.max_message_bytes, peer)
-            if not entries and next_index <= log.last_index:
+            if not entries:
                 return False
-        self._send(AppendEntries(self._server_id, peer, self._term, next_index - 1, prev_term, self.announced_commit, entries))
-        progress.sent(next_index - 1 + len(entries), sum(map(entry_size, entries)), self.announced_commit, now)
+        is_notice = progress.state is ProgressState.REPLICATE and progress.match == log.last_index
+        commit = self.announced_commit
+        self._send(AppendEntries(self._server_id, peer, self._term, next_index - 1, prev_term, commit, entries, is_notice))
+        progress.sent(next_index - 1 + len(entries), sum(map(entry_size, entries)), commit, now)
         return True
 
     def _send_snapshot(self, peer: ServerId, progress: Progress, now: float) -> None:
@@ -451,7 +453,7 @@ class Leader:
         if self._snapshot_receivers and index >= self._log.committed:
             self._snapshot_receivers.discard(peer)
         if advanced:
-            if self._maybe_send_timeout_now(peer):
+            if self.transfer_target is not None and self._maybe_send_timeout_now(peer):
                 # The election gets its own time. An entry that is accepted during it would make the target lose.
                 self._transfer_deadline = now + self._timings.election_timeout
             if index > self._log.committed:

@@ -122,12 +122,16 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AppendEntries(Envelope, frozen=True, array_like=True, tag=1):
-    """Entries that follow (`prev_index`, `prev_term`), and the leader's commit index."""
+    """Entries that follow (`prev_index`, `prev_term`), and the leader's commit index.
+
+    With `is_notice`, there are no entries and the follower has already acknowledged `prev_index`, so it only replies to reject.
+    """
 
     prev_index: Number
     prev_term: Number
     commit: Number
     entries: tuple[Entry, ...] = ()
+    is_notice: bool = False
 
 
 class AppendReply(Envelope, frozen=True, array_like=True, tag=2):

@@ -27,8 +27,11 @@ class Persistence:
         """Drop the messages that wait for the disk: their term has ended, or their entries will not be written."""
         self._messages.clear()
 
-    def has_pending(self, hard_state: HardState) -> bool:
-        return bool(self._messages) or self._log.has_unwritten() or hard_state != self._submitted
+    def has_pending(self, term: int, vote: str) -> bool:
+        """Return whether `start` has anything to do for this term and vote."""
+        submitted = self._submitted
+        is_changed = term != submitted.term or vote != submitted.vote
+        return bool(self._messages) or self._log.writing < self._log.last_index or is_changed
 
     def start(self, ready: Ready, hard_state: HardState, *, with_entries: bool) -> None:
         """Start the next write: put the changed term and vote into `ready`, and with `with_entries` also the new log entries.

@@ -117,8 +117,7 @@ class Followers:
         if silent_seconds > self._overdue_seconds and follower in self._raft.configuration.voters():
             self._contact.observe(silent_seconds)
 
-    def received(self, messages: Sequence[Message]) -> None:
-        now = runtime.monotonic()
+    def received(self, messages: Sequence[Message], now: float) -> None:
         for message in messages:
             if type(message) is AppendReply:
                 appends = self._pending_for(message.sender).appends

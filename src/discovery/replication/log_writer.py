@@ -54,6 +54,8 @@ class LogWriter:
         self._timer: asyncio.TimerHandle | None = None
         self._job_seconds = 0
         """Whole seconds for which the current job has been running, as counted by `_count_second`."""
+        self.hanging_seconds = 0
+        """Seconds for which the current job has been running, if that is at least `HANG_SECONDS`. Otherwise 0."""
         self._worker = runtime.current().start_worker("raft-log")
 
     def submit(self, job: Job, done: Job) -> None:
@@ -75,16 +77,12 @@ class LogWriter:
         self._stopped = True
         self._worker.stop()
 
-    @property
-    def hanging_seconds(self) -> int:
-        """Seconds for which the current job has been running, if that is at least `HANG_SECONDS`. Otherwise 0."""
-        return self._job_seconds if self._job_seconds >= HANG_SECONDS else 0
-
     def _count_second(self) -> None:
         """Add one second to the running time of the current job. One timer serves all jobs, because thousands run in a second."""
         self._timer = self._loop.call_later(1, self._count_second) if self._running and not self._stopped else None
         if self._timer is not None:
             self._job_seconds += 1
+            self.hanging_seconds = self._job_seconds if self._job_seconds >= HANG_SECONDS else 0
             if self.hanging_seconds and not self._is_full:
                 self._on_hang()
 
@@ -140,7 +138,7 @@ class LogWriter:
             self._on_writable()
         self._running = False
         self.busy = bool(self._queued)
-        self._job_seconds = 0
+        self._job_seconds = self.hanging_seconds = 0
         if self._queued:
             self._start()
         done()

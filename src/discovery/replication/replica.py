@@ -472,7 +472,7 @@ class Replica:
         if self.space.is_full:
             # This server cannot take over the leadership, because it cannot store its vote.
             messages = [message for message in messages if not isinstance(message, TimeoutNow)]
-        self.followers.received(messages)
+        self.followers.received(messages, now)
         self.freshness.record_contact(now)
         try:
             for message in messages:
@@ -583,10 +583,11 @@ class Replica:
             self._proposals.propose_to(self._raft)
             self.barriers.start_round()
             self._process_ready()
-            self._update_delays()
+            if self._raft.role is Role.LEADER:
+                self._update_delays()
             self._apply()
             self.barriers.release_applied(is_changing_keys=self.applier.is_applying and not self.applier.catalog.is_applying)
-            self.leadership.update(is_ready=self.leader_ready)
+            self.leadership.update(is_ready=self._raft.role is Role.LEADER and self.leader_ready)
             self.freshness.update()
         except Exception as error:
             self.fail(error)
@@ -618,9 +619,13 @@ class Replica:
             self._run_once()
 
     def _process_ready(self) -> None:
-        while (ready := self._next_ready()) is not None:
-            self._send_all(ready.messages)
-            self._persist(ready)
+        """Execute all that Raft has requested. An iteration nearly always has something, so it asks without `has_ready`."""
+        applier = self.applier
+        while ready := self._raft.ready(write=not self._writer.busy, apply=not (applier.queue or applier.has_failed)):
+            if ready.messages:
+                self._send_all(ready.messages)
+            if ready.write_id is not None:
+                self._persist(ready)
             if ready.install_snapshot is not None:
                 self.compaction.forget_applied(ready.install_snapshot)
                 self.applier.begin_snapshot()
@@ -628,15 +633,13 @@ class Replica:
                 self._install_snapshot(ready.install_snapshot)
             for header in ready.snapshots_to_send:
                 self._send_snapshot(header)
-            self.barriers.process(ready)
-            self.applier.queue.extend(ready.committed)
+            if ready.reads or ready.reads_failed:
+                self.barriers.process(ready)
+            applier.queue.extend(ready.committed)
             for read in ready.log_reads:
                 self._reads.spawn(self._read_log(read))
-
-    def _next_ready(self) -> Ready | None:
-        write = not self._writer.busy
-        apply = not (self.applier.queue or self.applier.has_failed)
-        return self._raft.ready(write=write, apply=apply) if self._raft.has_ready(write=write, apply=apply) else None
+            if not self._raft.has_ready(write=not self._writer.busy, apply=not (applier.queue or applier.has_failed)):
+                return
 
     async def _read_log(self, read: LogRead) -> None:
         try:
@@ -741,6 +744,7 @@ class Replica:
 
     def _step_down(self) -> None:
         self._fail_waiting(OutcomeUnknown(), self._is_committed)
+        self._update_delays()
         self.hooks.leadership_lost()
 
     def _is_committed(self, index: int, term: int) -> bool:

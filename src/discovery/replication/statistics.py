@@ -18,13 +18,19 @@ class LeaderDelays:
         self._disk = Delays()
         self._replication = Delays()
         self._confirmation = Delays()
+        self._awaited: tuple[int | None, int | None, int | None] = (None, None, None)
 
     def update(self, raft: Raft, *, is_writing: bool, oldest_round: int | None) -> None:
         """Record what the leader is waiting for. Time in which both the disk and the followers work counts for the disk."""
-        commit = raft.commit_index if raft.role is Role.LEADER and raft.commit_index < raft.last_index else None
-        self._disk.track(commit if is_writing else None)
-        self._replication.track(None if is_writing else commit)
-        self._confirmation.track(oldest_round)
+        commit = raft.commit_index if raft.role is Role.LEADER else None
+        if commit is not None and commit >= raft.last_index:
+            commit = None
+        awaited = (commit, None, oldest_round) if is_writing else (None, commit, oldest_round)
+        if awaited != self._awaited:
+            for delays, old, new in zip((self._disk, self._replication, self._confirmation), self._awaited, awaited, strict=True):
+                if new != old:
+                    delays.track(new)
+            self._awaited = awaited
 
     def report(self) -> DelaysReply:
         now = runtime.monotonic()

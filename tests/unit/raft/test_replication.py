@@ -310,6 +310,27 @@ def test_commit_index_is_sent_alone_after_the_notice_delay() -> None:
     assert core.deadline() > 0.006
 
 
+def test_follower_does_not_reply_to_a_commit_notice_that_only_repeats_its_acknowledgement() -> None:
+    core = as_leader(raft(commit_notice_delay=0.005))
+    for peer in (S2, S3):
+        acknowledge(core, peer, 1)
+    index, _ = core.propose(b"x")
+    process_ready(core)
+    core.step(AppendReply(S2, S1, 1, True, index), 0.001)
+    process_ready(core)
+    core.tick(core.deadline())
+    # The acknowledgement of S3 may have been lost.
+    assert {each.target: each.is_notice for each in process_ready(core).of(AppendEntries)} == {S2: True, S3: False}
+
+    follower = as_follower(raft())
+    step(follower, AppendEntries(S2, S1, follower.term, 0, 0, 0, (command(1, follower.term),)))
+    notice = AppendEntries(S2, S1, follower.term, 1, follower.term, 1, is_notice=True)
+    assert not step(follower, notice).of(AppendReply)
+    assert follower.commit_index == 1
+    # A follower that has lost entries must still say so.
+    assert not step(follower, AppendEntries(S2, S1, follower.term, 2, follower.term, 2, is_notice=True)).one(AppendReply).success
+
+
 def test_commit_index_is_not_sent_twice() -> None:
     """A single client writes repeatedly. Each append contains the commit index of the previous write."""
     core = as_leader(raft(commit_notice_delay=0.005))
