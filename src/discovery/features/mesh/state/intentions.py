@@ -90,12 +90,6 @@ def _name_intention(intention: Intention) -> NamedObject:
     return NamedObject(INTENTION, pair_key(intention), intention.destination_name, intention.source_name)
 
 
-def _list_objects(key: tuple[str, str], entry: ConfigEntry) -> list[tuple[NamedObject, object]]:
-    """Return an entry and its intentions. These have the indexes of the entry, which also change with the other ones."""
-    sources = read_sources(entry) if key[0] == SERVICE_INTENTIONS else []
-    return [*name_entry(key, entry), *((_name_intention(each), replace(each, modify_index=0)) for each in sources)]
-
-
 def _fold_service(service: ServiceName) -> ServiceName:
     return fold(service[0]), fold(service[1])
 
@@ -105,13 +99,24 @@ class _EntrySources:
 
     def __init__(self) -> None:
         self.by_destination: dict[str, list[Intention]] = {}
+        self._latest: tuple[tuple[ConfigEntry | None, list[Intention]], ...] = ()
+        """Both versions of the entry that was changed last, with their intentions. The change feed asks for them next."""
 
-    def update(self, key: tuple[str, str], _old: ConfigEntry | None, new: ConfigEntry | None) -> None:
+    def update(self, key: tuple[str, str], old: ConfigEntry | None, new: ConfigEntry | None) -> None:
         kind, name = key
         if kind == SERVICE_INTENTIONS:
-            self.by_destination.pop(name, None)
+            self._latest = ((old, self.by_destination.pop(name)),) if name in self.by_destination else ()
             if new is not None:
-                self.by_destination[name] = read_sources(new)
+                sources = self.by_destination[name] = read_sources(new)
+                self._latest += ((new, sources),)
+
+    def list_objects(self, key: tuple[str, str], entry: ConfigEntry) -> list[tuple[NamedObject, object]]:
+        """Return an entry and its intentions. These have the indexes of the entry, which also change with the other ones."""
+        if key[0] != SERVICE_INTENTIONS:
+            return name_entry(key, entry)
+        known = [sources for version, sources in self._latest if version is entry]
+        sources = known[0] if known else read_sources(entry)
+        return name_entry(key, entry) + [(_name_intention(each), replace(each, modify_index=0)) for each in sources]
 
 
 class DestinationRules:
@@ -147,8 +152,8 @@ class Intentions:
         )
         entries.references[SERVICE_INTENTIONS] = _list_local_sources
         self.table.list_objects = lambda _id, row: [(_name_intention(row), row)]
-        entries.table.list_objects = _list_objects
         self._sources = _EntrySources()
+        entries.table.list_objects = self._sources.list_objects
         entries.table.observers.append(self._sources.update)
         self._entries = entries
         self._changes = changes
