@@ -219,7 +219,7 @@ def _define_plain_type(kind: Any, rules: Mapping[type, FieldRules], outer: tuple
     fields = []
     for field in msgspec.structs.fields(kind):
         if field.name in _UNSIGNED_FIELDS and field.type is int:
-            plain = Annotated[int, msgspec.Meta(ge=0, le=_MAX_INT)]
+            plain: Any = Annotated[int, msgspec.Meta(ge=0, le=_MAX_INT)]
         else:
             plain = _define_plain_type(field.type, rules, (*outer, kind), int(field.default is None))
         if field.name not in rules.get(kind, _NO_RULES).hidden:

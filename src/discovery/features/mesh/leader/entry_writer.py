@@ -64,7 +64,7 @@ class EntryWriter:
             is_deleted = isinstance(command, ConfigEntryChange) and await reader.read(_deletes_nothing, command.request)
             result = replica.propose(self._server.add_author(replace(command, is_admitted=True)))
             # The command stays in the log if its request ends, and later checks must still wait for it.
-            keys = scope or {None}
+            keys: Iterable[str | None] = scope or [None]
             self._pending.update(dict.fromkeys(keys, result))
             result.add_done_callback(partial(self._forget, keys))
         if isinstance(value := await asyncio.shield(result), DiscoveryError):
