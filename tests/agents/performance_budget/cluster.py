@@ -27,7 +27,7 @@ REPETITIONS: Final = range(6)
 _RULES: Final = """
     key_prefix "app/" { policy = "write" } service_prefix "" { policy = "write" } node_prefix "" { policy = "read" }
     service_prefix "job" { policy = "write" intentions = "write" } node_prefix "ext" { policy = "write" }
-    session_prefix "" { policy = "write" } query_prefix "" { policy = "read" }
+    session_prefix "" { policy = "write" } query_prefix "" { policy = "read" } event_prefix "job" { policy = "write" }
 """
 _AFTERMATH_SECONDS: Final = 0.02
 """Time after an operation in which the followers apply its write, and watchers send their next queries."""
@@ -67,12 +67,12 @@ class CountedCluster:
         return self.fleet.call(machine, method, path, body, token=TOKEN)
 
     @contextlib.contextmanager
-    def counting(self, *, after_seconds: float = _PAUSE_SECONDS) -> Iterator[None]:
+    def counting(self, *, after_seconds: float = _PAUSE_SECONDS, aftermath_seconds: float = _AFTERMATH_SECONDS) -> Iterator[None]:
         """Wait, and then add the work of a block to `samples`, with the work that it causes shortly afterwards."""
         self.fleet.sleep(after_seconds)
         with count_work(self._test_loop) as work:
             yield
-            self.fleet.sleep(_AFTERMATH_SECONDS)
+            self.fleet.sleep(aftermath_seconds)
         self.samples.append(work)
 
 

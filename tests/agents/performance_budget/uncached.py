@@ -24,6 +24,8 @@ type Step = Callable[[int], Awaitable[None]]
 
 _VALUE: Final = b64encode(b"x" * 100).decode()
 _AT_ONCE: Final = 16
+_AFTERMATH_SECONDS: Final = 0.008
+"""Time in which the followers apply a write. In a longer one, some agent's timer could be due in every repetition."""
 
 
 @dataclass
@@ -88,9 +90,9 @@ def write_key(app: Application, *, size: int = 100, query: str = "") -> Iterator
         yield step
 
 
-def read_key(app: Application) -> Iterator[Step]:
+def read_key(app: Application, *, query: str = "") -> Iterator[Step]:
     async def step(number: int) -> None:
-        assert (await app.call("GET", f"/v1/kv/{keys[number]}"))[0]["Value"] == _VALUE
+        assert (await app.call("GET", f"/v1/kv/{keys[number]}{query}"))[0]["Value"] == _VALUE
 
     with app.with_keys(len(REPETITIONS)) as keys:
         yield step
@@ -195,6 +197,15 @@ def list_agent_services(app: Application) -> Iterator[Step]:
     app.cluster.call(app.machine, "PUT", f"/v1/agent/service/deregister/{app.name}")
 
 
+def fire_event(app: Application) -> Iterator[Step]:
+    async def step(number: int) -> None:
+        assert (await app.call("PUT", f"/v1/event/fire/{app.name}", number))["Name"] == app.name
+
+    yield step
+    # The gossip about the events must not count for the next operation.
+    app.cluster.fleet.sleep(5)
+
+
 def create_and_delete_token(app: Application) -> Iterator[Step]:
     async def step(_: int) -> None:
         token = await app.call("PUT", "/v1/acl/token", {"Policies": [{"Name": "read"}]}, ROOT_TOKEN)
@@ -281,11 +292,12 @@ def _count(scenario: Callable[[Application], Iterator[Step]], cluster: CountedCl
             for _ in range(applications)
         ]
         for number in REPETITIONS:
-            with cluster.counting():
+            with cluster.counting(aftermath_seconds=_AFTERMATH_SECONDS):
                 cluster.fleet.run(run_all(number))
 
 
 _SCENARIOS: Final[dict[str, Callable[[Application], Iterator[Step]]]] = {
+    "consistent_key_read": partial(read_key, query="?consistent"),
     "key_write_with_flags": partial(write_key, query="?flags=7"),
     "key_write_of_32_kib": partial(write_key, size=32768),
     "key_read_and_cas": check_and_set,
@@ -298,6 +310,7 @@ _SCENARIOS: Final[dict[str, Callable[[Application], Iterator[Step]]]] = {
     "catalog_registration": register_in_catalog,
     "unchanged_ttl_update": update_ttl,
     "agent_services": list_agent_services,
+    "event": fire_event,
     "token_create_and_delete": create_and_delete_token,
     "intention": write_intention,
     "config_entry": write_config_entry,
