@@ -3,12 +3,11 @@
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
-from discovery.base.errors import DiscoveryError
 from discovery.features.mesh import schema
 from discovery.features.mesh.entries import admission
 from discovery.features.mesh.entries.limits import Rule
@@ -19,44 +18,15 @@ from discovery.replication import store_reader
 from discovery.tasks import Pauses
 from discovery.validation.problems import Problem, Problems
 from tests.framework.server_rig import Node, start_cluster
-from tests.unit.state.store_helpers import StoreHarness, config_entry
+from tests.unit.state.store_helpers import StoreHarness
 
-Request = ConfigEntryRequest | schema.IntentionRequest
-
-
-def entry(kind: str, name: str = "web", **fields: Any) -> ConfigEntryRequest:
-    return config_entry(kind, name, **fields).request
-
-
-def intention(source: str, op: str = "upsert", **fields: Any) -> schema.IntentionRequest:
-    given = schema.Intention(source_name=source, destination_name="web", **fields)
-    return schema.IntentionRequest(datacenter="dc1", op=op, intention=given)
-
-
-PERMISSIONS: Final = [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]
-HTTP: Final = entry("service-defaults", Protocol="http")
-TCP: Final = entry("service-defaults", Protocol="tcp")
-ALL_HTTP: Final = entry("proxy-defaults", "global", Config={"protocol": "http"})
-ROUTER: Final = entry("service-router")
-PROVIDER: Final = entry("jwt-provider", "p", JSONWebKeySet={"Local": {"Filename": "keys"}})
-L7_ENTRY: Final = entry("service-intentions", Sources=[{"Name": "a", "Permissions": PERMISSIONS}])
-JWT_ENTRY: Final = entry("service-intentions", Sources=[{"Name": "a", "Action": "allow"}], JWT={"Providers": [{"Name": "p"}]})
+from .writes import ALL_HTTP, HTTP, JWT_ENTRY, L7_ENTRY, PERMISSIONS, PROVIDER, ROUTER, TCP, Request, entry, intention, write
 
 
 @pytest.fixture
 async def leader(tmp_path: Path) -> AsyncIterator[Node]:
     async with start_cluster(tmp_path, 1) as cluster:
         yield await cluster.leader()
-
-
-async def write(node: Node, request: Request) -> str:
-    """Return the error of a write, or an empty text."""
-    method: Any = schema.CONFIG_ENTRY_APPLY if isinstance(request, ConfigEntryRequest) else schema.INTENTION_APPLY
-    try:
-        await node.call(method, request)
-    except DiscoveryError as error:
-        return error.text
-    return ""
 
 
 @pytest.mark.parametrize("order", [1, -1])

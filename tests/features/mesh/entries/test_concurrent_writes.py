@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import random
 from collections.abc import Iterator
 from pathlib import Path
@@ -28,7 +29,7 @@ from tests.framework.server_rig import Cluster, start_cluster
 from tests.framework.waiting import wait_until
 from tests.unit.state.store_helpers import LeaderHarness, uuid
 
-from .test_admission import ALL_HTTP, HTTP, PERMISSIONS, PROVIDER, ROUTER, TCP, Request, entry, write
+from .writes import ALL_HTTP, HTTP, PERMISSIONS, PROVIDER, ROUTER, TCP, Request, entry, write
 
 _NAMES: Final = ("a", "A", "b", "c", "d")
 
@@ -191,7 +192,10 @@ async def test_entry_waits_for_an_intention_that_overtakes_it(tmp_path: Path, mo
         assert errors.count("") == 1, errors
 
 
-async def test_changes_of_unrelated_services_share_a_log_entry(tmp_path: Path) -> None:
+async def test_changes_of_unrelated_services_share_a_log_entry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # On a slow machine, a check could pause, and the log entry would be proposed without the remaining changes.
+    monkeypatch.setattr(store_reader, "STEP_SECONDS", math.inf)
+
     def list_requests(protocol: str) -> Iterator[Request]:
         for number in range(4):
             yield entry("service-defaults", f"a{number}", Protocol=protocol)

@@ -1,27 +1,25 @@
 """Field names may have any letter case, at every depth of every request body and in the free-form blocks of files."""
 
-import gc
 import json
 from collections.abc import Callable, Mapping
-from importlib import import_module
-from pathlib import Path
 from typing import Any, get_args, get_origin
 
 import msgspec
 import pytest
 
-import discovery
 from discovery.config.audit import read_audit_sinks
 from discovery.features.login.methods.config import JwtConfig, KubernetesConfig, read_jwt_config, read_kubernetes_config
 from discovery.features.mesh.entries.kinds import KINDS
 from discovery.features.mesh.entry_body import decode_entry
 from discovery.features.mesh.envoy.values import get_setting
 from discovery.features.watches.validation import read_watches
-from discovery.http.request.json_body import Decoder, FieldRules, unwrap_optional
+from discovery.http.request.json_body import FieldRules, unwrap_optional
 from discovery.model.acl import AuthMethod
 from discovery.model.mesh.central_merge import merge_defaults
 from discovery.model.records import NodeService, Proxy
 from tests.unit.config.helpers import load_options
+
+from .decoders import find_decoders
 
 Spelling = Callable[[str], str]
 spellings = pytest.mark.parametrize("spell", [str.lower, str.upper, str.capitalize])
@@ -38,14 +36,6 @@ def fill(kind: Any, spell: Spelling, rules: Mapping[type, FieldRules], outer: tu
         fields = [field for field in msgspec.structs.fields(kind) if field.name not in rules.get(kind, FieldRules()).hidden]
         return {spell(field.encode_name): fill(field.type, spell, rules, (*outer, kind)) for field in fields}
     return {str: "Text", int: 1, bool: True}.get(kind)
-
-
-def find_decoders() -> list[Decoder[Any]]:
-    root = Path(discovery.__file__).parent
-    for path in root.rglob("*.py"):
-        if " Decoder(" in path.read_text():
-            import_module(".".join(path.relative_to(root.parent).with_suffix("").parts).removesuffix(".__init__"))
-    return [item for item in gc.get_objects() if type(item) is Decoder]
 
 
 @spellings

@@ -15,7 +15,7 @@ from discovery.model.rpc.requests import RegisterRequest
 from discovery.syntax.duration import Duration, Nanoseconds
 from discovery.syntax.timestamp import Timestamp
 
-from .test_letter_case import find_decoders
+from .decoders import find_decoders
 
 _NUMBERS: Final = (0, 1, -1, 2**53 + 1, 2**63 - 1, 2**63, -(2**63), -(2**63) - 1, 2**64, 1.0, 1.5)
 _DURATIONS: Final = ("10s", "1h5m", "0", "0s", "", "0.1ns", "-1s", "1", "9" * 30 + "h", *_NUMBERS)

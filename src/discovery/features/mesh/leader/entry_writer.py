@@ -130,7 +130,7 @@ class EntryWriter:
         term = replica.term
         restores = reader.watches.restores
         while True:
-            # An earlier change may alter the scope, also if it is applied during the search.
+            # An earlier change may alter the scope, even if it is applied during the search.
             earlier = self._pending.copy()
             scope = await reader.read_in_steps(find_scope)
             if not await _wait_for_overlapping(earlier, scope):
