@@ -657,7 +657,7 @@ class Replica:
         write_id = ready.write_id
         messages = ready.messages_after_persist
         if not ready.must_sync:
-            # No other write is running: `_next_ready` allows writes only while the writer is idle.
+            # No other write is running: `_process_ready` allows writes only while the writer is idle.
             self._persisted(write_id, messages)
             return
         entries = ready.entries
