@@ -253,7 +253,7 @@ class IdleAgents:
             repeat(20, keep_alive),
             repeat(max(15, self._count / 64), partial(connection.call, "Coordinate.Update", Node=node, Coord=COORDINATE)),
             *(watch("KVS.Get", 300, Key=f"config/{number % 500}/{key}") for key in range(2)),
-            *([watch("AgentCommand.Wait", 60, Node=node)] if self._commands else []),
+            *([watch("AgentCommand.Wait", 300, Node=node)] if self._commands else []),
         ]
         tasks = [asyncio.create_task(each) for each in work]
         try:

@@ -32,7 +32,7 @@ from discovery.transport.rpc.server_selection import ServerList
 from discovery.transport.tls import Tls
 
 _REBALANCE_SECONDS: Final = (120.0, 180.0)
-"""Minimum and maximum time until the agent switches to another server, to spread the load. The time is random."""
+"""Minimum and maximum time until the agent returns to its preferred server, to spread the load. The time is random."""
 
 
 class ClientMode:

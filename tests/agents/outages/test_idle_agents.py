@@ -82,10 +82,10 @@ def test_idle_agent_causes_few_requests_and_calls(tmp_path: Path, requests: Requ
             stay_idle(cluster.clients[0], 60 * minutes)
         counts = Counter(method for method, _ in requests)
         calls = Counter({name: count for name, count in work.calls.items() if name.startswith(SERVING)})
-        assert counts["Internal.Permissions"] <= 2
+        assert max(counts["Internal.Permissions"], counts["AgentCommand.Wait"]) <= 2
         # The agent reports its coordinate every 15 to 30 seconds in a pool this small.
-        assert counts.total() - counts["Coordinate.Update"] <= 3 * minutes
-        assert calls.total() <= 850 * minutes, calls.most_common(20)
+        assert counts.total() - counts["Coordinate.Update"] <= 2 * minutes
+        assert calls.total() <= 760 * minutes, calls.most_common(20)
 
         last_uses = cluster.leader().http("GET", "/v1/internal/acl/token-use")["LastUses"]
         assert max(last_uses.values()) - last_uses[ACCESSOR] <= TTL_SECONDS

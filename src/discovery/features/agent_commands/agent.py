@@ -23,7 +23,8 @@ from . import schema as a
 
 _log = logging.getLogger("discovery.daemon")
 
-_WAIT_NS: Final = 60 * 10**9
+_WAIT_NS: Final = 300 * 10**9
+"""The query can wait long, because heartbeats reveal a server that is silent or has no leader."""
 _PACING: Final = Pacing(max_retry_seconds=3.0, first_retry_seconds=0.1, unchanged_seconds=0.05, keeps_index=True)
 """The index returns to `NO_COMMANDS_INDEX` after each command, so that consecutive ones count as unchanged replies."""
 

@@ -89,11 +89,17 @@ class LeaderLookup:
 
 
 class ServerList:
-    """Addresses of the known servers. Requests go to the first one. New servers are inserted at a random position."""
+    """Addresses of the known servers. Requests go to the first one.
+
+    Each server gets a random *rank* when it is added, and the list returns to the order of the ranks after a failure. So a new or
+    restarted server gets its share of the agents, and no agent moves otherwise. Each move costs the servers a TLS handshake, new
+    subscriptions, and for minutes a second heartbeat.
+    """
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._addresses: list[str] = []
+        self._ranks: dict[str, float] = {}
         self._is_in_use = False
 
     def __len__(self) -> int:
@@ -112,8 +118,10 @@ class ServerList:
         known = set(addresses)
         removed = [address for address in self._addresses if address not in known]
         updated = [address for address in self._addresses if address in known]
+        ranks = self._ranks = {address: self._ranks[address] for address in updated}
         for address in sorted(known - set(updated)):
-            updated.insert(self._rng.randint(1 if updated and self._is_in_use else 0, len(updated)), address)
+            ranks[address] = self._rng.random()
+            updated.insert(max(self._is_in_use, sum(ranks[other] < ranks[address] for other in updated)), address)
         self._addresses = updated
         return removed
 
@@ -134,8 +142,8 @@ class ServerList:
         self._addresses.sort(key=lambda other: other != address)
 
     def rebalance(self) -> None:
-        """Shuffle the servers. Call it periodically, so that servers that have restarted get clients again."""
-        self._rng.shuffle(self._addresses)
+        """Return to the order of the ranks. Call it periodically, so that servers that have restarted get clients again."""
+        self._addresses.sort(key=self._ranks.__getitem__)
 
 
 def watch_silent_servers(pool: RpcPool, servers: ServerList, datacenter: str, on_given_up: Callable[[str], None]) -> None:
