@@ -4,6 +4,7 @@ import base64
 import json
 import sys
 from collections.abc import Iterator, Sequence
+from itertools import batched
 from operator import itemgetter
 from typing import Any, Final
 
@@ -34,6 +35,7 @@ _QUERY_FAILED: Final = "Error querying Consul agent"
 _MISSING_KEY: Final = "Error! Missing KEY argument"
 _FIELDS: Final = ("CreateIndex", "Flags", "Key", "LockIndex", "ModifyIndex")
 _LABEL_GAP: Final = 6
+_PAIRS_PER_PRINT: Final = 32
 
 
 # --- Get ------------------------------------------------------------------------------------------------------------
@@ -247,12 +249,12 @@ def _export(args: Arguments) -> None:
     prefix = args.positional[0].removeprefix("/") if args.positional else ""
     with error_context(_QUERY_FAILED), Progress("Exporting keys", "bytes") as progress:
         pairs = _read_pairs(args, prefix, progress, needs_all=True)
-        # The last entry is printed later, because it has no comma. A list without its end is invalid, so an error is noticed.
+        # The last entries are printed later, because no comma follows. A list without its end is invalid, so an error is noticed.
         lines = "["
-        for number, pair in enumerate(pairs):
+        for number, batch in enumerate(batched(pairs, _PAIRS_PER_PRINT, strict=False)):
             progress.print(lines + ("," if number else ""))
-            entry = {"key": pair["Key"], "flags": pair["Flags"], "value": pair["Value"] or ""}
-            lines = json.dumps([entry], indent="\t", ensure_ascii=False)[2:-2]
+            entries = [{"key": pair["Key"], "flags": pair["Flags"], "value": pair["Value"] or ""} for pair in batch]
+            lines = json.dumps(entries, indent="\t", ensure_ascii=False)[2:-2]
     print("[]" if lines == "[" else f"{lines}\n]")
 
 

@@ -16,17 +16,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
 from discovery.api_client.client import Client
-from discovery.api_client.keys import decode_value, read_exact_key, widen_prefix
 from discovery.base.errors import RequestFailed
 from discovery.cli.action import Action, Group
-from discovery.cli.bulk_keys import KeyChange, is_below, write_changes
 from discovery.cli.client import create_client, error_context
-from discovery.cli.complete_reads import read_all_pairs
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType, program_name
 from discovery.cli.output import FORMAT, escape_unprintable, format_table, is_json, print_result
-from discovery.cli.restored_tokens import apply_changes, compare_tokens, write_temporary
 from discovery.cli.terminal import Progress, confirm
 from discovery.cli.values import require_arguments
 from discovery.model.feature import Schema, SnapshotFormat
@@ -36,6 +32,10 @@ from discovery.state.store import verify_backup
 from discovery.storage.files import LargeFile, fsync_dir
 from discovery.syntax.go_text import format_fields
 from discovery.wire.archive import ArchiveMeta, read_start, read_state, verify
+lazy from discovery.api_client.keys import decode_value, read_exact_key, widen_prefix
+lazy from discovery.cli.bulk_keys import KeyChange, is_below, write_changes
+lazy from discovery.cli.complete_reads import read_all_pairs
+lazy from discovery.cli.restored_tokens import apply_changes, compare_tokens, write_temporary
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
