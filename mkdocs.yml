@@ -65,6 +65,7 @@ nav:
       - guides/prepared-queries.md
       - guides/external-services.md
       - guides/kv.md
+      - guides/git.md
       - guides/locks.md
       - guides/watches.md
       - guides/rolling-restart.md

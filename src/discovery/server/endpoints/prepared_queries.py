@@ -362,7 +362,7 @@ def _validate_change(store: StateStore, request: r.PreparedQueryRequest) -> c.Pr
         _require_existing_query(store, query.id)
         query = replace(query, id=fold(query.id))
     if request.op in ("create", "update"):
-        _validate_query(query)
+        validate_query(query)
         # A query without a name needs no token, so one that the state would reject must not reach the log.
         store.queries.validate(query)
     elif request.op == "delete":
@@ -383,7 +383,8 @@ def _require_existing_query(store: StateStore, query_id: str) -> None:
         raise InvalidRequest(f"Cannot modify non-existent prepared query: '{query_id}'")
 
 
-def _validate_query(query: PreparedQuery) -> None:
+def validate_query(query: PreparedQuery) -> None:
+    """Raise `InvalidRequest` for a query that is invalid in any state."""
     if not (query.name or query.session or query.template.type):
         raise InvalidRequest("Invalid prepared query: Must be bound to a session")
     if query.session:

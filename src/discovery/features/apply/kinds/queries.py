@@ -10,7 +10,7 @@ from discovery.features.apply.cluster import Cluster
 from discovery.features.apply.plan import Change, Document, Stored
 from discovery.model.check_secrets import MASK
 from discovery.model.records import PreparedQuery
-from discovery.server.endpoints.prepared_queries import _validate_query
+from discovery.server.endpoints.prepared_queries import validate_query
 from discovery.validation.sizes import require_sizes
 
 from .base import Kind, convert, create_store, decode_body, normalize, parse_file, require_addressable, select, without
@@ -51,7 +51,7 @@ class Queries(Kind):
         if query.token == MASK and not is_preview:
             raise InvalidRequest("the Token of the query is hidden. Use a token with acl:write, or set the secret in the file.")
         require_sizes(query)
-        _validate_query(replace(query, token=""))
+        validate_query(replace(query, token=""))
         create_store().queries.validate(query)
 
     def read(self, cluster: Cluster, _patterns: Sequence[str], /) -> Iterator[Stored]:
