@@ -134,6 +134,7 @@ class ExclusiveNames(Part):
         for name in _NAMES:
             rows = self.fleet.call(self.fleet.servers[0], "GET", f"/v1/health/service/{name}?consistent")
             expected = [row["Node"]["Address"] for row in rows if row["Exclusive"] == "holder"]
+            assert len(expected) <= 1, f"{name} has the holders {expected}"
             for machine in self.fleet.machines:
                 found = [str(record.rdata) for record in machine.dns(f"{name}.service.consul").rr]
                 assert found == expected, f"DNS of {machine} has {found} for {name}, expected {expected}"
