@@ -81,6 +81,7 @@ def prometheus(tmp_path: Path) -> Iterator[str]:
     with subprocess.Popen([*command, f"--web.listen-address={address}"], cwd=tmp_path) as process:
         try:
             with running(cluster):
+                cluster.clients[0].http("PUT", "/v1/agent/service/register", {"Name": "db", "Meta": {"exclusive": "true"}})
                 yield address
         finally:
             process.kill()
