@@ -15,6 +15,8 @@ from tests.framework.waiting import until
 KEY_METRICS = set(Path(__file__).with_name("key_metrics.txt").read_text().split())
 """Metrics that operators watch, and that have a value on an idle leader. Others may be declared without a value."""
 NEEDS_CLIENT_CERTIFICATE = {"consul_caller_tls_certificate_days_left"}
+NEEDS_EXCLUSIVE_NAME = {"consul_health_service_claimants"}
+"""`tests/features/status/test_traffic.py` reads this gauge."""
 
 
 def list_documented_names() -> set[str]:
@@ -30,5 +32,5 @@ def test_server_of_init_has_each_documented_metric(tmp_path: Path, start: Start)
     server, token = start("s1", host), (tmp_path / "prometheus/discovery.token").read_text().strip()
     until(lambda: "\nconsul_health_service_down{" in scrape(server, token), "the gauges of services")
     declared = set(re.findall(r"(?m)^# TYPE ((?:consul|raft)_\w+)", scrape(server, token)))
-    assert declared - NEEDS_CLIENT_CERTIFICATE == list_documented_names() - NEEDS_CLIENT_CERTIFICATE
+    assert declared - NEEDS_CLIENT_CERTIFICATE == list_documented_names() - NEEDS_CLIENT_CERTIFICATE - NEEDS_EXCLUSIVE_NAME
     until(lambda: set(re.findall(r"(?m)^\w+", scrape(server, token))) >= KEY_METRICS, "a value of each key metric")
