@@ -121,6 +121,8 @@ def test_empty_result_of_a_new_cluster_is_rejected_until_data_returns(tmp_path: 
 
     assert is_accepted(50, is_empty=False)
     assert is_accepted(1, is_empty=True, query="other")
+    # A second watch on the file must not erase the first one's index.
+    assert is_accepted(60, is_empty=False, query="other")
     assert not is_accepted(1, is_empty=True)
     assert not is_accepted(99, is_empty=True)
     assert is_accepted(7, is_empty=False)

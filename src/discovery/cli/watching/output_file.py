@@ -73,11 +73,13 @@ class OutputFile:
         A deletion that the watch has missed until its tombstone expired looks the same, and needs the operator's confirmation.
         """
         path = self._state / "index"
-        last = decode_json(str(path), path.read_bytes()).get(query, 0) if path.exists() else 0
+        # Watches with other queries may write the same file.
+        indexes = decode_json(str(path), path.read_bytes()) if path.exists() else {}
+        last = indexes.get(query, 0)
         is_lost = is_empty and index < last
         required = math.inf if is_lost else index * (not is_empty)
         if required != last:
-            atomic_write(path, json.dumps({query: required}).encode())
+            atomic_write(path, json.dumps(indexes | {query: required}).encode())
         if is_lost:
             raise CommandError(
                 "the result is empty and has a lower index than before, so the servers may have lost their data. "
