@@ -1,6 +1,7 @@
 """The file of `watch -output`, and the results that may reach it."""
 
 import contextlib
+import errno
 import json
 import os
 import queue
@@ -110,6 +111,27 @@ def test_group_survives_in_a_setgid_directory(tmp_path: Path) -> None:
     tmp_path.chmod(0o2755)
     install(tmp_path / "out", b"new")
     assert (tmp_path / "out").stat().st_gid == os.getgid()
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="only root can give a file to another user")
+@pytest.mark.parametrize(
+    ("call", "number", "advice"), [("fchown", errno.EPERM, "owner and group 12:34"), ("replace", errno.EBUSY, "mount point")]
+)
+def test_irreplaceable_file_is_explained(call, number, advice, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = tmp_path / "out"
+    path.write_bytes(b"old")
+    os.chown(path, 12, 34)
+    original = getattr(os, call)
+
+    def fail(*arguments) -> None:
+        if call == "fchown" or Path(arguments[1]) == path:
+            raise OSError(number, os.strerror(number))
+        original(*arguments)
+
+    monkeypatch.setattr(os, call, fail)
+    with pytest.raises(CommandError, match=advice):
+        install(path, b"new")
+    assert read(path) == b"old"
 
 
 def test_empty_result_of_a_new_cluster_is_rejected_until_data_returns(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ Comparing the handler's output with the file would not be enough: after a kill i
 """
 
 import contextlib
+import errno
 import fcntl
 import json
 import math
@@ -24,7 +25,7 @@ from discovery.syntax.user_files import InvalidFile, decode_json
 
 
 class OutputFile:
-    """File and its markers. Get it from `open_output`. The methods raise `OSError`."""
+    """File and its markers. Get it from `open_output`. The methods raise `OSError` and `CommandError`."""
 
     def __init__(self, path: Path, state: Path) -> None:
         self._path = path
@@ -40,7 +41,15 @@ class OutputFile:
         if status and content == old:
             return
         staged = self._state / "next"
-        atomic_write(staged, content, 0o666, like=status)
+        try:
+            atomic_write(staged, content, 0o666, like=status)
+        except PermissionError as error:
+            if status is None or error.errno != errno.EPERM:
+                raise
+            raise CommandError(
+                f"this user cannot give the new file the owner and group {status.st_uid}:{status.st_gid} of {self._path}. "
+                "Change them with chown, or run the watch as root"
+            ) from None
         atomic_write(self._previous if status else self._absent, old, like=status)
         try:
             self._move_into_place(staged)
@@ -117,6 +126,8 @@ def open_output(name: str) -> Iterator[OutputFile]:
             file.recover()
             yield file
     except OSError as error:
+        if error.errno == errno.EBUSY:
+            raise CommandError(f"{path} is a mount point, so it cannot be replaced. Mount its directory instead") from None
         error.filename = error.filename or path
         raise CommandError(format_file_error("write", error)) from None
     except InvalidFile as error:
