@@ -1,5 +1,6 @@
 """`watch -output`: runs the handler, the check and the notification, and repeats whichever has failed."""
 
+import hashlib
 import math
 import random
 import subprocess
@@ -21,6 +22,7 @@ from .report import Report
 from .results import LatestResult, Reading, Wait, read_results
 
 _WAKE_SECONDS: Final = 5.0
+_EDITED: Final = "Another process has changed or deleted it. Restart the watch to rewrite it."
 
 
 class FileUpdater:
@@ -38,6 +40,7 @@ class FileUpdater:
         self._unwritten: Reading | None = None
         self._has_result = False
         self._problem = ""
+        self._digest: bytes | None = None
 
     def run(self) -> NoReturn:
         backoff = Backoff(first_seconds=1.0, max_seconds=MAX_RETRY_SECONDS)
@@ -56,6 +59,11 @@ class FileUpdater:
                     print(f"Error updating {self._args.text('output')}: {error}, retry in {pause:.0f}s", file=sys.stderr)
                 if not errors:
                     backoff.reset()
+                    # This is not the handler's output if `-check` or `-then` reformats the file.
+                    self._digest = self._hash_file()
+            elif retry_at == math.inf:
+                # The file is not rewritten, because an operator may have edited it in an emergency.
+                self._problem = "" if self._hash_file() == self._digest else _EDITED
             self._has_result = self._has_result or reading is not None
             self._send_report()
 
@@ -103,6 +111,16 @@ class FileUpdater:
         if code:
             raise CommandError(f"{name} ended with {subprocesses.describe_exit(code)}")
         return output
+
+    def _hash_file(self) -> bytes | None:
+        """Return the file's digest for `-report`, or None without that flag or a readable file."""
+        if not self._report:
+            return None
+        try:
+            with open(self._args.text("output"), "rb") as file:
+                return hashlib.file_digest(file, "sha256").digest()
+        except OSError:
+            return None
 
     def _send_report(self) -> None:
         problem = self._latest.problem or self._problem

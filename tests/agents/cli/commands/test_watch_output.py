@@ -100,6 +100,24 @@ def test_failures_keep_the_old_file_and_are_retried(agent: Agent, address: str, 
     assert watch.stop() == 0
 
 
+@pytest.mark.long
+def test_edited_or_deleted_file_is_reported(start_watch: Start, tmp_path: Path) -> None:
+    """Writes to the key wake the watch, but its handler is due only in an hour."""
+    out = tmp_path / "out"
+    with run_agent(tmp_path, "server", "-dev") as server:
+        start_watch(f"{server.address}:{HTTP_PORT}", *KEYS, "-report", "-wait=1h", "-check=echo formatted >out", "echo new")
+        wait_for_report(server, "passing", "up to date")
+        for change, status, text in [
+            (lambda: out.write_text("edited"), "critical", "changed or deleted"),
+            (lambda: out.write_text("formatted\n"), "passing", "up to date"),
+            (out.unlink, "critical", "changed or deleted"),
+        ]:
+            change()
+            server.put("app/a", os.urandom(4))
+            wait_for_report(server, status, text)
+    assert not out.exists()
+
+
 @pytest.mark.parametrize(("step", "expected"), [("check", "old"), ("then", "new")])
 def test_restart_mends_a_kill_without_an_agent(
     step: str, expected: str, address: str, start_watch: Start, tmp_path: Path
