@@ -65,9 +65,11 @@ nav:
       - guides/prepared-queries.md
       - guides/external-services.md
       - guides/kv.md
+      - guides/git.md
       - guides/locks.md
       - guides/watches.md
       - guides/rolling-restart.md
+      - guides/canary-releases.md
       - guides/database-primary.md
       - guides/load-balancers.md
       - guides/prometheus.md

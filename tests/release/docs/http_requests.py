@@ -60,6 +60,7 @@ OBJECTS: list[tuple[str, object]] = [
     ("PUT /v1/event/fire/deploy", None),
     ("POST /v1/query", _QUERY),
     ("POST /v1/query", _UNNAMED_QUERY),
+    ("POST /v1/query", {"Name": "canary", "Service": {"Service": "web", "Splits": [{"Tags": ["green"], "Weight": 1}]}}),
     ("POST /v1/peering/token", {"PeerName": "east"}),
     ("GET /v1/health/service/web", None),
 ]
@@ -92,6 +93,7 @@ REQUESTS: dict[str, tuple[str, object]] = {
     "PUT /v1/agent/maintenance": ("?enable=false", None),
     "PUT /v1/agent/service/maintenance/{service}": ("?enable=false", None),
     "PUT /v1/agent/service/drain/{service}": ("?wait=1ms", None),
+    "PUT /v1/agent/service/override/{service}": ("", {"Reset": True}),
     "PUT /v1/agent/service/register": ("", WEB),
     "PUT /v1/agent/token/{slot}": ("", {"Token": ""}),
     "GET /v1/callers": ("?service=web", None),
