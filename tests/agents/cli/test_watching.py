@@ -1,6 +1,7 @@
 """The file of `watch -output`, and the results that may reach it."""
 
 import contextlib
+import errno
 import json
 import os
 import queue
@@ -112,6 +113,27 @@ def test_group_survives_in_a_setgid_directory(tmp_path: Path) -> None:
     assert (tmp_path / "out").stat().st_gid == os.getgid()
 
 
+@pytest.mark.skipif(os.getuid() != 0, reason="only root can give a file to another user")
+@pytest.mark.parametrize(
+    ("call", "number", "advice"), [("fchown", errno.EPERM, "owner and group 12:34"), ("replace", errno.EBUSY, "mount point")]
+)
+def test_irreplaceable_file_is_explained(call, number, advice, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = tmp_path / "out"
+    path.write_bytes(b"old")
+    os.chown(path, 12, 34)
+    original = getattr(os, call)
+
+    def fail(*arguments) -> None:
+        if call == "fchown" or Path(arguments[1]) == path:
+            raise OSError(number, os.strerror(number))
+        original(*arguments)
+
+    monkeypatch.setattr(os, call, fail)
+    with pytest.raises(CommandError, match=advice):
+        install(path, b"new")
+    assert read(path) == b"old"
+
+
 def test_empty_result_of_a_new_cluster_is_rejected_until_data_returns(tmp_path: Path) -> None:
     def is_accepted(index: int, *, is_empty: bool, query: str = "web") -> bool:
         with contextlib.suppress(CommandError), open_output(str(tmp_path / "out")) as file:
@@ -121,6 +143,8 @@ def test_empty_result_of_a_new_cluster_is_rejected_until_data_returns(tmp_path: 
 
     assert is_accepted(50, is_empty=False)
     assert is_accepted(1, is_empty=True, query="other")
+    # A second watch on the file must not erase the first one's index.
+    assert is_accepted(60, is_empty=False, query="other")
     assert not is_accepted(1, is_empty=True)
     assert not is_accepted(99, is_empty=True)
     assert is_accepted(7, is_empty=False)
