@@ -113,6 +113,19 @@ def test_group_survives_in_a_setgid_directory(tmp_path: Path) -> None:
     assert (tmp_path / "out").stat().st_gid == os.getgid()
 
 
+@pytest.mark.parametrize("check", [accept, reject])
+def test_extended_attributes_survive(check, tmp_path: Path) -> None:
+    """POSIX ACLs and SELinux labels are such attributes."""
+    path = tmp_path / "out"
+    path.write_bytes(b"old")
+    os.setxattr(path, "user.label", b"web")
+    os.utime(path, (1, 1))
+    with contextlib.suppress(CommandError), open_output(str(path)) as file:
+        file.install(b"new", check)
+    assert os.getxattr(path, "user.label") == b"web"
+    assert path.stat().st_mtime > 1
+
+
 @pytest.mark.skipif(os.getuid() != 0, reason="only root can give a file to another user")
 @pytest.mark.parametrize(
     ("call", "number", "advice"), [("fchown", errno.EPERM, "owner and group 12:34"), ("replace", errno.EBUSY, "mount point")]

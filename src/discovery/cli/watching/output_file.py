@@ -16,6 +16,7 @@ import fcntl
 import json
 import math
 import os
+import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -52,6 +53,10 @@ class OutputFile:
             ) from None
         atomic_write(self._previous if status else self._absent, old, like=status)
         try:
+            for copy in (staged, self._previous) if status else ():
+                # Without its POSIX ACL or SELinux label, the file would have other readers.
+                shutil.copystat(self._path, copy)
+                os.utime(copy)
             self._move_into_place(staged)
             check()
             atomic_write(self._changed, b"")
