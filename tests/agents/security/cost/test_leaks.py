@@ -42,6 +42,7 @@ BOUNDED: Final = {
             "_Call.task",
             "_Stream.query",
             "_Charged._work",
+            "interrupted_by._timeout",
             "Watch of config-entry",
             "Watch of config-reference",
         ),
