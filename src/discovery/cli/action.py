@@ -55,6 +55,8 @@ class Action(NamedTuple):
     """Exit code after an invalid flag."""
     examples: Sequence[str] = ("",)
     """Flags and arguments of each example on the help page. The default is one example that has only the command's name."""
+    mixes_flags: bool = False
+    """Whether flags may also follow arguments."""
 
     @property
     def name(self) -> str:
@@ -87,6 +89,7 @@ class Action(NamedTuple):
                 own_arguments=self.own_arguments,
                 error_code=self.flag_error_code,
                 checks_order=checks_order,
+                mixes_flags=self.mixes_flags,
             )
             if args.positional and not self.takes_arguments:
                 if not surplus_arguments.can_ignore(self.name, args):
@@ -115,15 +118,6 @@ class Action(NamedTuple):
         if self.usage.startswith("agent "):
             return f"==> Unexpected extra arguments: [{' '.join(arguments)}]"
         return f"Too many arguments (expected 0, got {len(arguments)})"
-
-
-class ArgumentFirstAction(Action):
-    """Action that also accepts its argument before the flags."""
-
-    def __call__(self, arguments: Sequence[str], load_schema: LoadSchema = raise_missing_schema) -> int:
-        if arguments and not arguments[0].startswith("-"):
-            arguments = [*arguments[1:], arguments[0]]
-        return Action.__call__(self, arguments, load_schema)
 
 
 class LazyCommand(NamedTuple):

@@ -199,17 +199,19 @@ def parse(
     own_arguments: int | None = None,
     error_code: int = 1,
     checks_order: bool = True,
+    mixes_flags: bool = False,
 ) -> Arguments:
     """Parse the flags and positional arguments of a command.
 
     Raise `SystemExit` with code 0 after printing the help page, and with `error_code` after printing an error about a flag. With
-    `checks_order`, raise `CommandError` if one of the command's flags follows an argument, as in `kv get KEY -recurse`.
+    `checks_order`, raise `CommandError` if one of the command's flags follows an argument, as in `kv get KEY -recurse`. With
+    `mixes_flags`, such a flag counts.
 
     `own_arguments` is for commands that run a child process, such as `lock`. Only that many positional arguments belong to the
     command. After the next one, which names the child, words that look like flags are left to the child.
     """
     try:
-        return _parse({flag.name: flag for flag in flags}, list(arguments), own_arguments, checks_order=checks_order)
+        return _parse(flags, list(arguments), own_arguments, checks_order=checks_order, mixes_flags=mixes_flags)
     except _FlagError as error:
         if _has_help_flag(arguments):
             print(format_help(help_text, flags))
@@ -225,7 +227,7 @@ def read_flags(flags: Sequence[Flag], arguments: Sequence[str]) -> Arguments:
 
     Raises `ValueError` or `CommandError`.
     """
-    return _parse({flag.name: flag for flag in flags}, list(arguments), None)
+    return _parse(flags, list(arguments), None)
 
 
 def check_flags(args: Arguments, flags: Sequence[Flag]) -> Arguments:
@@ -328,15 +330,31 @@ def _has_help_flag(arguments: Sequence[str]) -> bool:
     return False
 
 
-def _parse(flags: Mapping[str, Flag], arguments: list[str], own_arguments: int | None, *, checks_order: bool = True) -> Arguments:
+def _is_flag(argument: str) -> bool:
+    return argument.startswith("-") and argument != "-"
+
+
+def _parse(
+    known: Sequence[Flag],
+    arguments: list[str],
+    own_arguments: int | None,
+    *,
+    checks_order: bool = True,
+    mixes_flags: bool = False,
+) -> Arguments:
+    flags = {flag.name: flag for flag in known}
+    positional: list[str] = []
     values = {name: flag.default_value for name, flag in flags.items()}
     explicit: set[str] = set()
     raw_flags: list[tuple[str, str]] = []
     warnings: list[str] = []
-    while arguments and arguments[0].startswith("-") and arguments[0] != "-":
+    while arguments and (mixes_flags or _is_flag(arguments[0])):
         argument = arguments.pop(0)
         if argument == "--":
             break
+        if not _is_flag(argument):
+            positional.append(argument)
+            continue
         name, text = _split_flag(argument)
         flag = flags.get(name)
         if flag is None:
@@ -361,7 +379,7 @@ def _parse(flags: Mapping[str, Flag], arguments: list[str], own_arguments: int |
                 raise _FlagError("help requested")
             if checks_order and argument.startswith("-") and name in flags:
                 raise CommandError(f"Too many arguments: -{name} follows an argument. Put flags first, or -- after them.")
-    return Arguments(values, tuple(arguments), frozenset(explicit), tuple(raw_flags), tuple(warnings))
+    return Arguments(values, (*positional, *arguments), frozenset(explicit), tuple(raw_flags), tuple(warnings))
 
 
 def _is_overridden(previous: object, value: object) -> bool:

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from discovery.api_client.client import Client
 from discovery.base.identifiers import fold
-from discovery.cli.action import ArgumentFirstAction
+from discovery.cli.action import Action
 from discovery.cli.callers import warn_of_last_instances
 from discovery.cli.client import error_context
 from discovery.cli.endpoint import AGENT_FLAGS
@@ -73,7 +73,7 @@ def _wait_until_deregistered(client: Client, node: str, ids: Sequence[str]) -> N
         time.sleep(_POLL_SECONDS)
 
 
-DRAIN: Final = ArgumentFirstAction(
+DRAIN: Final = Action(
     "services drain [options] SERVICE",
     "Removes a local service from health results and DNS, then deregisters it after a delay",
     _drain,
@@ -93,4 +93,5 @@ DRAIN: Final = ArgumentFirstAction(
     "To cancel the drain, take the service out of maintenance mode with `maint -disable`. If caller tracking is enabled, the "
     "command warns when it removes the last healthy instance of a service that is in use.",
     examples=("web",),
+    mixes_flags=True,
 )

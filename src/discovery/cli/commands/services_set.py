@@ -6,7 +6,7 @@ from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.error_texts import reports_unknown_field
 from discovery.base.identifiers import fold
-from discovery.cli.action import ArgumentFirstAction
+from discovery.cli.action import Action
 from discovery.cli.client import error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError
@@ -58,7 +58,7 @@ def _send(client: Client, node: str, service_id: str, change: dict[str, object])
         raise
 
 
-SET: Final = ArgumentFirstAction(
+SET: Final = Action(
     "services set [options] SERVICE",
     "Overrides the weight and tags of a running instance",
     _set,
@@ -75,4 +75,5 @@ SET: Final = ArgumentFirstAction(
     "earlier ones, and also applies to the instance's sidecar. It survives reloads, restarts and repeated registration, and "
     "lasts until you reset it or deregister the instance. `status SERVICE` lists the overrides.",
     examples=("-weight=5 -add-tag=canary web", "-node=app2 -reset web"),
+    mixes_flags=True,
 )

@@ -15,7 +15,7 @@ from discovery.api_client.frozen_checks import read_frozen_checks
 from discovery.api_client.replies import decode_reply
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.identifiers import fold
-from discovery.cli.action import ArgumentFirstAction
+from discovery.cli.action import Action
 from discovery.cli.client import create_client
 from discovery.cli.empty_results import explain_filtering
 from discovery.cli.endpoint import SERVER_FLAGS
@@ -25,6 +25,7 @@ from discovery.cli.output import FORMAT, format_lines, print_result
 from discovery.cli.values import require_arguments
 from discovery.model.records import NO_DEFINITION, PASSING, CheckServiceNode, HealthCheck, shows_maintenance
 from discovery.model.selection.instances import has_tags
+from discovery.model.server_members import RESTART_TAG
 from discovery.syntax.duration import Duration
 
 _TIMED_OUT: Final = 2
@@ -50,7 +51,7 @@ class _Result(NamedTuple):
 class _Waiter:
     def __init__(self, args: Arguments) -> None:
         self._args = args
-        self._client = create_client(args)._replace(stale=False)
+        self._client = create_client(args)._replace(stale=False, empty_results=None)
         self._since: dict[object, float] = {}
         """Time since which each instance is known to pass. The key changes if it or a check is registered with changes."""
         self._index = 0
@@ -71,23 +72,32 @@ class _Waiter:
         visible = decode_reply(response, list[CheckServiceNode])
         is_filtered = "x-consul-results-filtered-by-acls" in response.headers
         self.hidden = explain_filtering(client.endpoint.token_source or "") if is_filtered else ""
-        if is_filtered and not (visible and (self._args.number("count") or self._args.text("node"))):
+        if is_filtered and not (self._args.number("count") or self._args.text("node")):
             raise CommandError(f'Cannot wait for "{name}". {self.hidden}')
         tags = set(map(fold, self._args.texts("tag")))
         node = fold(self._args.text("node"))
         found = [each for each in visible if has_tags(each.service.tags, tags) and node in ("", fold(each.node.node))]
         frozen = _read_frozen(client, found)
+        restarting = _read_restarting(client)
         earlier = self._since
         self._since = {}
-        return [self._judge(each, frozen, earlier) for each in found]
+        return [self._judge(each, frozen, restarting, earlier) for each in found]
 
-    def _judge(self, instance: CheckServiceNode, frozen: Container[tuple[str, str]], earlier: Mapping[object, float]) -> _Result:
+    def _judge(
+        self,
+        instance: CheckServiceNode,
+        frozen: Container[tuple[str, str]],
+        restarting: Container[tuple[str, str]],
+        earlier: Mapping[object, float],
+    ) -> _Result:
         checks = [each for each in instance.checks if not shows_maintenance(each)]
         own = [each for each in checks if each.service_id]
         result = _Result(instance.node.node, instance.service.id, bool(own), "")
         needed = self._args.duration("for").seconds if "for" in self._args.explicit else max(map(_find_period, own), default=0.0)
         problems = [f'check "{each.check_id}" is {each.status}{_quote(each.output)}' for each in checks if each.status != PASSING]
         problems += [f'no agent runs check "{each.check_id}"' for each in checks if (each.node, each.check_id) in frozen]
+        if (instance.node.datacenter, fold(result.node)) in restarting:
+            problems.append("its agent is restarting, and runs no checks")
         if len(checks) < len(instance.checks) and not self._args.flag("ignore-maintenance"):
             problems.append("in maintenance")
         if problems:
@@ -107,6 +117,12 @@ def _read_frozen(client: Client, instances: Sequence[CheckServiceNode]) -> set[t
     if all(check.definition == NO_DEFINITION for each in instances for check in each.checks):
         return set()
     return {(each["Node"], each["CheckID"]) for each in read_frozen_checks(client)}
+
+
+def _read_restarting(client: Client) -> set[tuple[str, str]]:
+    """Return the datacenter and name of the agents that have announced a restart. Their nodes stay passing meanwhile."""
+    members = client.get("/v1/agent/members", {"filter": f'"{RESTART_TAG}" in Tags'}).json()
+    return {(each["Tags"].get("dc", ""), fold(each["Name"])) for each in members if RESTART_TAG in each["Tags"]}
 
 
 def _find_period(check: HealthCheck) -> float:
@@ -183,7 +199,7 @@ def _print_ready(args: Arguments, ready: Sequence[_Result]) -> None:
     print_result(args, text, [{"Node": each.node, "ID": each.id, "HasCheck": each.has_check} for each in ready])
 
 
-WAIT: Final = ArgumentFirstAction(
+WAIT: Final = Action(
     "services wait [options] SERVICE",
     "Waits until the instances of a service keep passing their checks",
     _wait,
@@ -204,4 +220,5 @@ WAIT: Final = ArgumentFirstAction(
     ),
     "A warning does not count as passing. The exit code is 0 on success, 2 at the timeout, and 1 after an error.",
     examples=("-tag=green -count=3 shop", "-node=app1 -for=30s -timeout=2m web"),
+    mixes_flags=True,
 )

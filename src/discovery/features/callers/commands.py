@@ -7,7 +7,7 @@ from typing import Final
 from discovery.api_client import callers
 from discovery.api_client.callers import Json
 from discovery.api_client.client import Client, RequestError
-from discovery.cli.action import ArgumentFirstAction
+from discovery.cli.action import Action
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS, SERVER_FLAGS
 from discovery.cli.errors import CommandError
@@ -117,7 +117,7 @@ def _format_columns(rows: Sequence[Mapping[str, str]]) -> str:
     return format_table([titles, *([row[title] or "-" for title in titles] for row in rows)])
 
 
-CALLERS: Final = ArgumentFirstAction(
+CALLERS: Final = Action(
     "callers [options] [SERVICE]",
     "Shows which nodes look up a service, how, and when",
     _show_callers,
@@ -140,4 +140,5 @@ CALLERS: Final = ArgumentFirstAction(
     "Behind a forwarding resolver, the resolver's host appears as the caller. A client that caches an address makes no further "
     "lookups. Requires callers { enabled = true } on the agents.",
     examples=("db", "api.service.west.peer.consul", "-node=web1", "-unused", "-missing -since=1h"),
+    mixes_flags=True,
 )

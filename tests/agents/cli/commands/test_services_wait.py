@@ -1,6 +1,7 @@
 """`services wait` succeeds only for instances that keep passing, and says why it did not."""
 
 import json
+import signal
 import socket
 import time
 from collections.abc import Callable, Iterator
@@ -145,6 +146,27 @@ def test_hidden_instances_do_not_count(site: Site) -> None:
     results = [site.wait(*flags, token=token) for flags in ((), ("-count=2",), ("-count=1",))]
     assert [(each.code, "filtered by ACLs" in each.err) for each in results] == [(1, True), (2, True), (0, False)]
     assert site.wait(token="unknown").code == 1
+
+
+def test_narrow_token_waits_for_its_own_instance(site: Site) -> None:
+    site.register("b")
+    _, token = create_token(site.server, "own", f'service "{site.name}" {{ policy = "read" }} node "a" {{ policy = "read" }}')
+    assert site.wait(token=token).err.count("filtered by ACLs") == 1
+    site.later = {3: lambda: site.register("a")}
+    assert site.wait("-node=a", token=token) == (0, f"Ready: {site.name} on a\n", "")
+
+
+def test_time_in_which_the_agent_restarts_does_not_count(site: Site) -> None:
+    agent, site.client = site.client, site.server
+    manage(agent, "PUT", "/v1/agent/service/register", {"Name": site.name, "Check": {"TTL": "1h"}})
+    manage(agent, "PUT", f"/v1/agent/check/pass/service:{site.name}")
+    assert site.wait("-for=1s").code == 0
+    agent.signal(signal.SIGUSR2)
+    agent.wait()
+    result = site.wait("-for=3s", "-timeout=10s")
+    agent.start().ready()
+    assert (result.code, "on c1: its agent is restarting" in result.err) == (2, True)
+    assert site.wait("-for=3s").code == 0
 
 
 def test_time_without_servers_does_not_count(site: Site) -> None:
