@@ -142,6 +142,30 @@ def test_override_moves_an_instance_to_another_part(shop: Shop) -> None:
     assert shop.resolve() == ["10.0.2.9"]
 
 
+def test_instance_in_two_parts_counts_for_the_smaller(shop: Shop) -> None:
+    shop.register("green", Tags=["blue", "green"])
+    shop.split("blue=70", "green=30")
+    assert shop.measure() == MIXED
+    shop.split("blue=1", "green=0")
+    shop.assert_only("blue")
+    status = shop.operator.run("status", f"{shop.name}.query.consul").out
+    assert "on green1 counts for a part of the split with weight 0" in status
+    shop.register("blue", "critical")
+    shop.assert_only("")
+    for part in ("green=1", "green=0"):
+        refusal = shop.operator.run("query", "split", shop.name, "blue=9", part, code=1).err
+        assert "for blue=9. Tags" in refusal
+        assert "counts only for the smallest" in refusal
+
+
+def test_instance_on_the_near_node_is_first_in_each_part(shop: Shop) -> None:
+    for tag in ADDRESSES:
+        service = {"ID": f"{shop.name}-{tag}", "Service": shop.name, "Tags": [tag]}
+        shop.server.http("PUT", "/v1/catalog/register", {"Node": "here", "Address": "10.0.9.9", "Service": service})
+    shop.split("blue=1", "green=1", "red=1")
+    assert {each for _ in range(30) for each in shop.execute("limit=1&near=here")} == {"10.0.9.9"}
+
+
 def test_hidden_part_gets_no_share(shop: Shop) -> None:
     shop.split("blue=70", "green=30", "red=0")
     rules = 'service_prefix "" { policy = "read" } node_prefix "" { policy = "read" } node_prefix "blue" { policy = "deny" }'
@@ -223,6 +247,13 @@ def test_split_to_nowhere_is_refused(shop: Shop, parts: tuple[str, ...], text: s
     shop.register("green", "critical", Meta={"panic_threshold": "1"})
     assert text in shop.operator.run("query", "split", shop.name, *parts, code=1).err
     assert call(shop.client, "GET", f"query/{shop.name}/explain")[0] == 404
+
+
+@pytest.mark.parametrize("words", ["-force NAME gone=1", "NAME -force gone=1", "NAME gone=1 -force", "NAME -force -- -force=1"])
+def test_flags_may_stand_anywhere(shop: Shop, words: str) -> None:
+    words = words.replace("NAME", shop.name).split()
+    assert f": {words[-1].partition('=')[0] if '--' in words else 'gone'} 100%" in shop.operator.run("query", "split", *words).out
+    shop.operator.run("query", "delete", shop.name, "-datacenter", "dc1")
 
 
 def test_undo_commands_restore_each_earlier_state(shop: Shop) -> None:

@@ -71,7 +71,7 @@ def test_instances_divide_a_share_by_their_own_weights() -> None:
     assert list_weights(instances, blue=80, green=20) == [65280, 21760, 0, 21760]
     assert list_weights([create(1, "blue"), create(2, "green", weight=0)], blue=1, green=1) == [65280, 0]
     assert list_weights([create(1, "blue", weight=0), create(2, "green", weight=0)], blue=2, green=1) == [65280, 32640]
-    assert list_weights([create(1, "blue green"), create(2, "green")], blue=1, green=2) == [65280, 32640]
+    assert list_weights([create(1, "blue green"), create(2, "green")], blue=1, green=2) == [32640, 65280]
 
 
 @pytest.mark.parametrize("count", [1, 3, 40, 80, 300])

@@ -1,7 +1,7 @@
 """`query`: prepared queries."""
 
 import shlex
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.api_client.replies import decode_reply
@@ -22,10 +22,17 @@ from discovery.model.rpc.requests import PreparedQueryExplainResponse
 from discovery.model.selection.exclusive import is_exclusive
 from discovery.model.selection.instances import split_by_health
 from discovery.model.selection.prepared_queries import build_policy, filter_matching, select_for_query
-from discovery.model.selection.splits import find_split_problem, format_split, format_splits
+from discovery.model.selection.splits import assign_parts, find_split_problem, format_split, format_splits
 
 _TARGET_FLAGS: Final = frozenset(flag.name for flag in SERVER_FLAGS) - {"token", "stale"}
 """Flags that the undo command repeats, so that it goes to the same cluster."""
+
+
+class _Instances(NamedTuple):
+    """Instances that a query accepts before it splits them."""
+
+    registered: list[CheckServiceNode]
+    healthy: list[CheckServiceNode]
 
 
 def _split(args: Arguments) -> None:
@@ -49,8 +56,10 @@ def _split(args: Arguments) -> None:
     named = {tag.lstrip("!").lower() for each in splits for tag in each.tags or ()}
     moved = [tag for tag in wanted.tags or () if tag.lstrip("!").lower() in named]
     tags = [tag for tag in wanted.tags or () if tag not in moved]
-    healthy, hint = _read_healthy(client, wanted) if not args.flag("force") else ([], "")
-    if not args.flag("force") and (empty := _list_empty(healthy, tags, splits)):
+    found, hint = _read_instances(client, wanted, tags) if not args.flag("force") else (_Instances([], []), "")
+    if not args.flag("force") and (empty := _list_empty(found, splits)):
+        if _list_empty(found, empty) != empty:
+            hint += " An instance that matches several parts counts only for the smallest."
         raise CommandError(
             f'Nothing was changed, because "{wanted.service}" has no healthy instance for {format_splits(empty)}. {hint} '
             "Correct the tags, wait for the instances, or pass -force."
@@ -58,7 +67,7 @@ def _split(args: Arguments) -> None:
     body["Service"] |= {"Tags": tags, "Splits": [{"Tags": each.tags, "Weight": each.weight} for each in splits]}
     with error_context(f'Error writing the query "{name}"'):
         _write_query(client, body if is_stored else body | {"ID": "", "Name": name, "Template": None})
-    undo = _format_undo(args, name, _list_previous(wanted, moved) if is_stored else None, healthy, tags)
+    undo = _format_undo(args, name, _list_previous(wanted, moved) if is_stored else None, found)
     total = sum(each.weight for each in splits)
     shares = ", ".join(f"{','.join(each.tags or ())} {100 * each.weight / total:.3g}%" for each in splits)
     lines = [f'{"Updated" if is_stored else "Created"} query "{name}": {shares or "no split"}', f"To undo this, run: {undo}"]
@@ -105,30 +114,33 @@ def _is_stored(query: PreparedQuery, name: str) -> bool:
     return bool(query.id) and not query.template.type
 
 
-def _read_healthy(client: Client, wanted: QueryService) -> tuple[list[CheckServiceNode], str]:
-    """Return the healthy instances that a query accepts apart from their tags, and a sentence that says what there is."""
+def _read_instances(client: Client, wanted: QueryService, kept_tags: list[str]) -> tuple[_Instances, str]:
+    """Return the instances that a query accepts once it has only `kept_tags`, and a sentence that says what there is."""
     path = f"/v1/health/{'connect' if wanted.connect else 'service'}/{wanted.service}"
     with error_context(f'Error reading the instances of "{wanted.service}"'):
         response = client.get(path, {"consistent": True, "peer": wanted.peer})
         instances = decode_reply(response, list[CheckServiceNode])
     selected = select_for_query(instances, replace(wanted, tags=None)).instances
     healthy = split_by_health(selected, build_policy(wanted))[0]
+    kept = replace(wanted, tags=kept_tags)
+    found = _Instances(filter_matching(instances, kept), filter_matching(healthy, kept))
     if "x-consul-results-filtered-by-acls" in response.headers:
-        return healthy, explain_filtering(client.endpoint.token_source or "")
+        return found, explain_filtering(client.endpoint.token_source or "")
     if is_exclusive(instances):
-        return healthy, "The name is exclusive, so only its holder counts."
+        return found, "The name is exclusive, so only its holder counts."
     tags = ", ".join(sorted({tag for each in healthy for tag in each.service.tags})[:20])
     required = (
         f" The query also requires each of its Tags that the split does not name: {', '.join(wanted.tags)}."
         if wanted.tags
         else ""
     )
-    return healthy, f"Tags of its healthy instances: {tags or 'none'}.{required}"
+    return found, f"Tags of its healthy instances: {tags or 'none'}.{required}"
 
 
-def _list_empty(healthy: list[CheckServiceNode], tags: list[str], splits: list[QuerySplit]) -> list[QuerySplit]:
+def _list_empty(found: _Instances, splits: list[QuerySplit]) -> list[QuerySplit]:
     """Return the splits that have a weight, but no healthy instance."""
-    return [each for each in splits if each.weight and not filter_matching(healthy, QueryService(tags=tags + (each.tags or [])))]
+    parts = assign_parts(found.healthy, splits, found.registered)
+    return [each.split for each in parts if each.split.weight and not each.instances]
 
 
 def _list_previous(wanted: QueryService, moved: list[str]) -> list[QuerySplit]:
@@ -137,18 +149,19 @@ def _list_previous(wanted: QueryService, moved: list[str]) -> list[QuerySplit]:
     return [QuerySplit(moved + (each.tags or []), each.weight) for each in splits]
 
 
-def _format_undo(
-    args: Arguments, name: str, previous: list[QuerySplit] | None, healthy: list[CheckServiceNode], tags: list[str]
-) -> str:
+def _format_undo(args: Arguments, name: str, previous: list[QuerySplit] | None, found: _Instances) -> str:
     """Return the command that restores the `previous` splits, or deletes the query if that is None."""
     flags = [f"-{flag}={value}" for flag, value in args.raw_flags if flag in _TARGET_FLAGS]
     if previous is None:
         return shlex.join([program_name(), "query", "delete", *flags, name])
     if not previous:
         flags.append("-reset")
-    elif _list_empty(healthy, tags, previous):
+    elif _list_empty(found, previous):
         flags.append("-force")
-    return shlex.join([program_name(), "query", "split", *flags, name, *map(format_split, previous)])
+    words = [name, *map(format_split, previous)]
+    if any(each.startswith("-") for each in words):
+        flags.append("--")
+    return shlex.join([program_name(), "query", "split", *flags, *words])
 
 
 def _delete(args: Arguments) -> None:
@@ -180,9 +193,15 @@ QUERY: Final = Group(
             "Weights are relative. TAG can list several tags with commas, and `!TAG` selects the instances without it. "
             "If there is no such query, the command creates one for the service NAME. It prints the command that undoes it.",
             examples=("shop blue=90 green=10", "shop green=100", "api '!canary=99' canary=1"),
+            mixes_flags=True,
         ),
         "delete": Action(
-            "query delete [options] NAME", "Deletes a prepared query", _delete, (*SERVER_FLAGS, FORMAT), examples=("shop",)
+            "query delete [options] NAME",
+            "Deletes a prepared query",
+            _delete,
+            (*SERVER_FLAGS, FORMAT),
+            examples=("shop",),
+            mixes_flags=True,
         ),
     },
     examples=("query split shop blue=90 green=10",),

@@ -62,7 +62,7 @@ from discovery.model.rpc.requests import PreparedQueryExecuteRequest
 from discovery.model.selection.exclusive import STANDBY, asks_for_exclusive, find_holder, list_rivals
 from discovery.model.selection.instances import Omission, Policy, find_locality, prefers_zone, split_by_health
 from discovery.model.selection.prepared_queries import build_policy, filter_matching
-from discovery.model.selection.splits import is_in_splits
+from discovery.model.selection.splits import is_in_splits, is_in_unused_split
 from discovery.model.server_members import ALIVE, EXTERNAL_CHECKS_TAG
 from discovery.tasks import in_batches
 from discovery.validation.dns_names import Name, explain_dotted_name, explain_service_name, parse_name
@@ -73,6 +73,7 @@ from .splits import SplitStatus, list_splits
 _MAX_LISTED: Final = 20
 _MAX_OUTPUT_CHARACTERS: Final = 120
 _MAX_COMPARED_CHARACTERS: Final = 64
+_CHANGE_SPLIT: Final = 'change its tags or run "discovery query split" if it should get traffic'
 _RUN_DOCTOR: Final = 'run "discovery doctor" on its host'
 _REPAIR_CHECK: Final = {
     HealthWriter.AGENT: "fix the service or the check",
@@ -493,6 +494,7 @@ class _Examination:
             obstacles += [
                 _examine_role(each, query, has_holder=has_holder)
                 or self._examine_checks(each, query)
+                or _examine_overlap(each, query)
                 or self._examine_lookup(lookup, each, view, query)
                 for each in batch
                 if _identify(each) not in served
@@ -719,7 +721,7 @@ def _examine_role(instance: CheckServiceNode, query: PreparedQuery | None, *, ha
     """Return the obstacle of an instance that a split or an exclusive name leaves out on purpose."""
     if query is not None and query.service.splits and not is_in_splits(instance, query.service.splits):
         reason = f"{_name(instance)} is in no part of the split that has a weight"
-        return Obstacle(Cause.QUERY, reason, 'change its tags or run "discovery query split" if it should get traffic')
+        return Obstacle(Cause.QUERY, reason, _CHANGE_SPLIT)
     if list_rivals([instance]):
         reason = f"{_name(instance)} is healthy, but another instance holds the exclusive name"
         return Obstacle(Cause.CLAIMANT, reason, "make sure that only one instance is active")
@@ -727,6 +729,13 @@ def _examine_role(instance: CheckServiceNode, query: PreparedQuery | None, *, ha
     if has_holder and instance.exclusive == STANDBY and all(each.service_id and find_state(each) == CRITICAL for each in failed):
         return Obstacle(Cause.STANDBY, f"{_name(instance)} is a standby", "nothing to fix")
     return None
+
+
+def _examine_overlap(instance: CheckServiceNode, query: PreparedQuery | None) -> Obstacle | None:
+    """Return the obstacle of a healthy instance that matches both a part with a weight and one without."""
+    if query is None or not is_in_unused_split(instance, query.service.splits or ()):
+        return None
+    return Obstacle(Cause.QUERY, f"{_name(instance)} counts for a part of the split with weight 0", _CHANGE_SPLIT)
 
 
 def _is_pod(instance: CheckServiceNode) -> bool:

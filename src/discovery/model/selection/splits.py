@@ -9,7 +9,6 @@ which is drawn at random. A caller that balances by weight, as with SRV records,
 """
 
 from bisect import bisect
-from collections import Counter
 from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import Final, NamedTuple
@@ -59,16 +58,44 @@ def is_in_splits(instance: CheckServiceNode, splits: Sequence[QuerySplit]) -> bo
     return any(each.weight and _filter_part([instance], each) for each in splits)
 
 
-def apply_splits(reply: PreparedQueryExecuteResponse, splits: Sequence[QuerySplit]) -> PreparedQueryExecuteResponse:
+def is_in_unused_split(instance: CheckServiceNode, splits: Sequence[QuerySplit]) -> bool:
+    return any(not each.weight and _filter_part([instance], each) for each in splits)
+
+
+def assign_parts(
+    instances: Sequence[CheckServiceNode], splits: Sequence[QuerySplit], registered: Sequence[CheckServiceNode] = ()
+) -> list[Part]:
+    """Return the part of each split. An instance that matches several counts only for the one with the fewest instances.
+
+    A canary often keeps the tag of the other instances, and must not get a piece of their share too. Of equally large parts,
+    the lightest wins, but weight 0 comes last, because it could leave the query without instances. If the caller knows the
+    `registered` instances, they give the sizes, so that failures cannot move an instance out of a part with weight 0.
+    """
+
+    def rank(part: Part) -> tuple[int, bool, int]:
+        return len(_filter_part(registered, part.split) or part.instances), not part.split.weight, part.split.weight
+
+    parts = [Part(each, _filter_part(instances, each)) for each in splits]
+    taken: set[int] = set()
+    for _, found in sorted(parts, key=rank):
+        found[:] = [each for each in found if id(each) not in taken]
+        taken.update(map(id, found))
+    return parts
+
+
+def apply_splits(
+    reply: PreparedQueryExecuteResponse, splits: Sequence[QuerySplit], registered: Sequence[CheckServiceNode] = ()
+) -> PreparedQueryExecuteResponse:
     """Return the reply with only the splits whose weight is above 0, and only their instances."""
     used = [each for each in splits if each.weight]
-    kept = {id(instance) for each in used for instance in _filter_part(reply.nodes or (), each)}
+    parts = assign_parts(reply.nodes or (), splits, registered)
+    kept = {id(instance) for part in parts if part.split.weight for instance in part.instances}
     return replace(_with_instances(reply, [each for each in reply.nodes or () if id(each) in kept]), splits=used)
 
 
 def list_parts(reply: PreparedQueryExecuteResponse) -> list[Part]:
     """Return the parts that get traffic: those with a healthy instance. If there are none, panic uses all that have instances."""
-    parts = [Part(each, found) for each in reply.splits or () if (found := _filter_part(reply.nodes or (), each))]
+    parts = [each for each in assign_parts(reply.nodes or (), reply.splits or ()) if each.instances]
     if not reply.is_panic:
         return parts
     return [each for each in parts if _split_by_health(reply, each.instances)[0]] or parts
@@ -94,14 +121,14 @@ def draw_part(
 def weigh_parts(reply: PreparedQueryExecuteResponse) -> PreparedQueryExecuteResponse:
     """Return the reply with weights that give each part its share. The instances of a part divide it by their own weights."""
     parts = list_parts(reply)
-    shares: Counter[int] = Counter()
+    shares: dict[int, int] = {}
     # If all instances have the weight 0, clients use them equally.
     is_drained = not any(_get_weight(instance) for part in parts for instance in part.instances)
     for split, instances in parts:
         weights = [_get_weight(each) or is_drained for each in instances]
         total = sum(weights) or 1
         for instance, weight in zip(instances, weights, strict=True):
-            shares[id(instance)] += (split.weight * weight << 32) // total
+            shares[id(instance)] = (split.weight * weight << 32) // total
     top = max(shares.values(), default=0)
 
     def scale(instance: CheckServiceNode) -> CheckServiceNode:

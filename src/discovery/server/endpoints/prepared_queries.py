@@ -76,10 +76,10 @@ class PreparedQueryExecutor:
         has_healthy = _has_healthy(nodes, query, is_panic=is_panic)
         # The nodes of a peer have no coordinates.
         if not query.service.peer:
-            nodes = await self.reader.read(self._sort, nodes, query.service.near, request)
+            nodes = await self.reader.read(self._sort, nodes, query.service, request)
         local = await self._response(query, Selection(nodes, is_panic), request.limit, is_filtered=is_filtered)
         if query.service.splits:
-            local = apply_splits(local, query.service.splits)
+            local = apply_splits(local, query.service.splits, filter_matching(candidates, query.service))
             has_healthy = _has_healthy(local.nodes or [], query, is_panic=local.is_panic)
         if has_healthy and not local.peer_last_contact:
             return local
@@ -144,7 +144,7 @@ class PreparedQueryExecutor:
         return candidates, is_filtered
 
     def _sort(
-        self, store: StateStore, nodes: list[CheckServiceNode], near: str, request: r.PreparedQueryExecuteRequest
+        self, store: StateStore, nodes: list[CheckServiceNode], wanted: QueryService, request: r.PreparedQueryExecuteRequest
     ) -> list[CheckServiceNode]:
         """Sort instances by their distance from the node that the request names, or else from the query's `near` node.
 
@@ -153,12 +153,15 @@ class PreparedQueryExecutor:
         source = request.source
         if source.datacenter not in ("", self.datacenter):
             return nodes
-        origin = self._find_origin(store, source.node or near, request)
+        origin = self._find_origin(store, source.node or wanted.near, request)
         if not origin or not nodes:
             return nodes
         names = {origin, *(item.node.node for item in nodes)}
         coordinates = (each for name in names for each in store.coordinates.list_for_node(name).value)
         nodes = sort_by_distance(nodes, lambda item: item.node.node, origin, coordinates)
+        if wanted.splits:
+            # Any part may be drawn, so each needs its own instance at the front.
+            return sorted(nodes, key=lambda item: item.node.node != origin)
         for position, item in enumerate(nodes[:_MAX_SEARCHED]):
             if item.node.node == origin:
                 return [item, *nodes[:position], *nodes[position + 1 :]]
