@@ -157,6 +157,27 @@ def test_holder_keeps_the_name_across_restarts_elections_and_restores(tmp_path, 
         observe(2)
 
 
+@pytest.mark.parametrize("event", ["agent", "leader"])
+def test_alias_check_does_not_move_the_name_when_a_read_of_the_catalog_fails(tmp_path, back_end, event):
+    with running(Cluster(tmp_path, 1, clients=2)) as cluster:
+        server, standby, holder = cluster.agents
+        register(server, "a")
+        holder.http("PUT", "/v1/agent/service/register", {"Name": "web", "Meta": META, "Check": {"AliasNode": "a"}})
+        until(lambda: resolve(standby, "web.service.consul") == [holder.address], "the first result")
+        standby.http("PUT", "/v1/agent/service/register", {"Name": "web"})
+        restarted = holder if event == "agent" else server
+        restarted.signal(signal.SIGUSR2)
+        restarted.wait()
+        back_end.sleep(15)
+        restarted.start().ready()
+        back_end.sleep(40)
+        assert resolve(standby, "web.service.consul") == [holder.address]
+
+        send(server, "PUT", "catalog/deregister", {"Node": "a"})
+        back_end.sleep(1)
+        assert resolve(standby, "web.service.consul") == [standby.address]
+
+
 def test_outage_keeps_the_holder_and_never_picks_another(tmp_path, back_end):
     with running(Cluster(tmp_path, 1, clients=1, flags=[STALE])) as cluster:
         server, client = cluster.agents

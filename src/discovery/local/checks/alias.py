@@ -10,12 +10,15 @@ through it can stay critical, as in Consul. Its outputs stop growing, because th
 """
 
 import asyncio
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from heapq import nlargest
 from typing import Final, NamedTuple, Protocol
 
+from discovery.acl.identity import is_lasting_refusal
+from discovery.base.errors import DiscoveryError
 from discovery.base.identifiers import fold
 from discovery.model.records import CRITICAL, PASSING, WARNING, HealthCheck
 from discovery.model.rpc import methods
@@ -23,13 +26,18 @@ from discovery.model.rpc.delegate import Delegate
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import NodeSpecificRequest
 from discovery.syntax.duration import Nanoseconds
-from discovery.tasks import RESTART_SECONDS, Pacing, cancel_task, follow
+from discovery.tasks import RESTART_SECONDS, Pacing, cancel_task, follow, runtime
 
 from .result import Publish, Result, Spawn, critical, critical_on_failure, passing
 
 _REFRESH_SECONDS: Final = 60.0
 """Maximum time in seconds for which a blocking query of an alias check waits for a change."""
 _PACING: Final = Pacing(max_retry_seconds=60.0)
+_GRACE_SECONDS: Final = 30.0
+"""Time for which an alias keeps its result while no server responds, as after a restart or during an election.
+
+That says nothing about the target, and a critical result would end sessions and move exclusive names.
+"""
 _SEVERITY: Final = {PASSING: 0, WARNING: 1, CRITICAL: 2}
 _QUOTE: Final = 'Aliased check "'
 _MAX_QUOTES: Final = 4
@@ -226,11 +234,7 @@ class RemoteAliases:
         group.is_starting = False
         while True:
             with critical_on_failure(group.publish):
-                await follow(
-                    partial(self._update, group),
-                    _PACING,
-                    lambda error, _: group.publish(CRITICAL, f"Failure checking alias: {error.text}"),
-                )
+                await follow(partial(self._update, group), _PACING, group.note_failure)
             await asyncio.sleep(RESTART_SECONDS)
 
     async def _update(self, group: _Group, index: int) -> int:
@@ -238,6 +242,7 @@ class RemoteAliases:
         reply = await self._call(methods.HEALTH_NODE_CHECKS, group, index)
         found = (await self._call(methods.CATALOG_NODE_SERVICES, group, 0)).node_services
         group.end_earlier_tasks()
+        group.failing_since = math.inf
         known = set(map(fold, (found and found.services) or ()))
         worst = _select_worst_by_service(reply.health_checks)
         for alias in group.aliases:
@@ -271,11 +276,19 @@ class _Group:
         self.tasks: list[asyncio.Task[None]] = []
         self.is_starting = False
         """Whether the newest task has not sent its first read yet."""
+        self.failing_since = math.inf
 
     def end_earlier_tasks(self) -> None:
         if (current := asyncio.current_task()) in self.tasks:
             while self.tasks[0] is not current:
                 cancel_task(self.tasks.pop(0))
+
+    def note_failure(self, error: DiscoveryError, _pause: float) -> None:
+        self.end_earlier_tasks()
+        now = runtime.monotonic()
+        self.failing_since = min(self.failing_since, now)
+        if is_lasting_refusal(error) or now - self.failing_since >= _GRACE_SECONDS:
+            self.publish(CRITICAL, f"Failure checking alias: {error.text}")
 
     def publish(self, status: str, output: str) -> None:
         self.end_earlier_tasks()

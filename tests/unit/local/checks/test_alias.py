@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from discovery.acl.identity import PermissionDenied
 from discovery.base.errors import NoLeader
 from discovery.local.checks.alias import aggregate_status
 from discovery.local.registry import Registry
@@ -119,13 +120,38 @@ def test_remote_alias_watches_catalog_despite_failures() -> None:
         await run_ready_tasks()
         assert local.checks()["alias"].output == 'Aliased check "C" failing: out'
         catalog.refuse = lambda method, request: NoLeader()
-        await asyncio.sleep(5)
+        await asyncio.sleep(25)
+        assert local.checks()["alias"].output == 'Aliased check "C" failing: out'
+        await asyncio.sleep(60)
         assert local.checks()["alias"].output == "Failure checking alias: No cluster leader"
         release_blocking_query.clear()
         catalog.refuse = lambda method, request: None
         await asyncio.sleep(61)
         assert local.checks()["alias"].output == 'Aliased check "C" failing: out'
         local.remove_check("alias")
+        await local.close()
+
+    simulate(scenario())
+
+
+def test_only_a_rejected_token_fails_an_alias_at_once() -> None:
+    async def scenario() -> None:
+        class SlowCatalog(Catalog):
+            async def call(self, method: str, request: Record) -> Any:
+                await asyncio.sleep(0.1)
+                return await super().call(method, request)
+
+        catalog = SlowCatalog()
+        catalog.checks = {"serfHealth": check("serfHealth", "passing", "")}
+        local = start_local_state(catalog)
+        local.add_check(CheckSpec(name="alias", alias_node="node2"))
+        # Short outages do not add up.
+        for error, status in [*[(NoLeader(), "passing")] * 3, (PermissionDenied("Permission denied"), "critical")]:
+            catalog.refuse = lambda method, request: None
+            await asyncio.sleep(30)
+            catalog.refuse = lambda method, request, error=error: error
+            await asyncio.sleep(20)
+            assert local.checks()["alias"].status == status
         await local.close()
 
     simulate(scenario())
