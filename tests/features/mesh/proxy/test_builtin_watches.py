@@ -12,6 +12,7 @@ from discovery.api_client.client import Client
 from discovery.api_client.endpoint import Endpoint
 from discovery.features.mesh.proxy.instances import Instances
 from discovery.features.mesh.proxy.intentions import Intentions
+from discovery.features.mesh.proxy.settings import Address, Upstream
 from discovery.features.mesh.proxy.streams import Stream
 from discovery.features.mesh.proxy.watches import RETRY_SECONDS, Watch
 
@@ -70,3 +71,16 @@ async def test_instances_that_a_query_finds_at_a_peer_are_not_called(peer: str, 
         upstream = mock.Mock(datacenter="", is_query=True)
         upstream.name = "nearest"
         assert len(await Instances(client, upstream).find()) == count
+
+
+@pytest.mark.parametrize(("mark", "count"), [("standby", 0), ("", 2)])
+async def test_failed_agents_do_not_make_standbys_usable(mark: str, count: int) -> None:
+    service = {"Service": "db", "Port": 80}
+    checks = [{"CheckID": "serfHealth", "Status": "critical"}]
+    entries = [{"Node": {"Address": f"10.0.0.{each}"}, "Service": service, "Checks": checks, "Exclusive": mark} for each in "12"]
+    async with serve(lambda head: (1, [] if "passing" in head else entries)) as client, asyncio.TaskGroup() as tasks:
+        instances = Instances(client, Upstream(Address("127.0.0.1", 1), "db", connect_seconds=60))
+        task = tasks.create_task(instances.watch())
+        found = await instances.find()
+        task.cancel()
+    assert len(found) == count

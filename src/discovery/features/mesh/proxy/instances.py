@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from discovery.api_client.client import Client, Params, RequestError, StatusError
+from discovery.model.selection.exclusive import STANDBY
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .settings import Address, Upstream
@@ -63,7 +64,7 @@ class Instances:
         return [
             entry
             for entry in self._client.get(path, self._params).json() or ()
-            if all(self._permits(check, entry) for check in entry["Checks"] or ())
+            if entry.get("Exclusive") != STANDBY and all(self._permits(check, entry) for check in entry["Checks"] or ())
         ]
 
     def _permits(self, check: Mapping[str, Any], entry: Mapping[str, Any]) -> bool:
