@@ -21,6 +21,7 @@ from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, format_table, is_json, print_json
 from discovery.model.records import CRITICAL, SERF_CHECK_ID, CheckServiceNode
+from discovery.model.selection.exclusive import STANDBY
 from discovery.storage.files import atomic_write
 from discovery.tasks import runtime
 
@@ -53,8 +54,8 @@ def find_zombies(entries: Sequence[CheckServiceNode], *, long_critical: Collecti
 
 
 def find_critical_checks(entries: Iterable[CheckServiceNode]) -> set[CriticalCheck]:
-    """Return all critical checks except `serfHealth`, whose failure is reported as `dead-node`."""
-    checks = (check for entry in entries for check in entry.checks)
+    """Return the critical checks, except `serfHealth`, which is reported as `dead-node`, and a standby's, which should fail."""
+    checks = (check for entry in entries for check in entry.checks if not (entry.exclusive == STANDBY and check.service_id))
     return {
         CriticalCheck(check.node, check.service_id, check.check_id)
         for check in checks

@@ -90,6 +90,17 @@ def test_zombies_command_lists_failed_nodes(fake_agent: FakeAgent) -> None:
     assert [{key: each[key] for key in expected} for each in listed] == [expected]
 
 
+def test_standby_is_no_zombie_unless_its_node_fails(fake_agent: FakeAgent) -> None:
+    role = ("role", "critical")
+    standbys = [
+        entry("primary", "p1", "n1", "10.0.0.1", 80, ALIVE, role) | {"Exclusive": "standby"},
+        entry("primary", "p2", "n2", "10.0.0.2", 80, FAILED, role) | {"Exclusive": "standby"},
+    ]
+    fake_agent.set_response("GET /v1/health/services", {"primary": standbys, "db": [entry("db", "d", "n1", "10.0.0.1", 80)]})
+    listed = json.loads(fake_agent.run("services", "zombies", "-critical-for=1ms", "-format=json").out)
+    assert [(each["ID"], each["Reason"]) for each in listed] == [("p2", "dead-node")]
+
+
 def test_zombies_state_file_persists_between_calls(fake_agent: FakeAgent, tmp_path: Path) -> None:
     state_file = tmp_path / "memory.json"
     fake_agent.set_response("GET /v1/catalog/services", {"web": []})
