@@ -30,6 +30,8 @@ class Rig:
         self.address = f"{agent.address}:{HTTP_PORT}"
         self.writes: list[tuple[str, object]] = []
         """Path and body of each request of the last command that may have changed something."""
+        self.paths: list[str] = []
+        """Path of each request of the last command."""
 
     def http(self, method: str, path: str, body: object = None):
         data = body if isinstance(body, bytes | None) else json.dumps(body).encode()
@@ -65,9 +67,11 @@ class Rig:
     @contextmanager
     def _observe(self, before_write: Callable[[], object]) -> Iterator[None]:
         self.writes = []
+        self.paths = []
         send = Client._request
 
         def observe(client, method, path, params, body, accept):
+            self.paths.append(path)
             is_trial = isinstance(body, list) and body[0].get("KV", {}).get("Verb") in ("get", "check-index")
             if method != "GET" and not is_trial:
                 before_write()

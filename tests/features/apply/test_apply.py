@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.framework.agents import Agent
-from tests.framework.consul import ConsulAgent, run_agent
+from tests.framework.consul import IS_OLD, ConsulAgent, run_agent
 from tests.framework.installed_programs import needs
 
 from .rig import FLAGS, Rig, write_directory
@@ -39,6 +39,12 @@ def test_diff_hides_values_and_deletions_need_prune(rig: Rig, tmp_path: Path) ->
     assert (rig.apply(tmp_path).code, len(rig.writes), len(rig.read_keys("diff"))) == (0, 1, 5)
     assert rig.apply("-prune", tmp_path).out == "- key diff/extra\nApplied 1 change\n"
     assert list(rig.read_keys("diff")) == ["diff/changed", "diff/ends", "diff/new", "different"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_diff_names_a_byte_order_mark(rig: Rig, tmp_path: Path, encoding: str) -> None:
+    write_directory(tmp_path, 'kv = ["mark/"]', {"kv/mark/a": "10".encode(encoding)})
+    assert "byte order mark" in rig.apply("-dry-run", tmp_path).out
 
 
 def test_one_invalid_object_prevents_all_writes(rig: Rig, tmp_path: Path) -> None:
@@ -101,6 +107,44 @@ def test_concurrent_change_stops_the_command(rig: Rig, tmp_path: Path, kind: str
     assert f"{name}: another client has changed it" in result.err
     assert f"{len(files) - 1} of {len(files)} changes" in result.err
     assert (result.code, rig.apply("-dry-run", theirs).out.count(f" {name}"), rig.apply(mine).code) == (1, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("kind", "path", "fields"),
+    [
+        ("policies", "/v1/acl/policies", {"Rules": ""}),
+        ("roles", "/v1/acl/roles", {}),
+        ("queries", "/v1/query", {"Service": {"Service": "a"}}),
+    ],
+)
+def test_list_is_not_read_again_for_each_change(rig: Rig, tmp_path: Path, kind: str, path: str, fields: dict) -> None:
+    def count_lists(*versions: dict) -> int:
+        files = {f"{kind}/{number}.json": {"Name": f"linear-{number}", **each} for number, each in enumerate(versions)}
+        root = write_directory(tmp_path / str(len(versions)), f'{kind} = ["linear-*"]', files)
+        assert (rig.apply("-prune", root).code, len(rig.writes)) == (0, 3)
+        return rig.paths.count(path) - [written for written, _ in rig.writes].count(path)
+
+    changed = fields | ({"DNS": {"TTL": "1s"}} if kind == "queries" else {"Description": "new"})
+    assert [count_lists(fields, fields, fields), count_lists(changed)] == [1, 1]
+
+
+@pytest.mark.parametrize("kind", ["policies", "roles", "queries"])
+@pytest.mark.parametrize("race", ["create", "delete", "rename"])
+def test_concurrent_change_of_a_name_stops_the_command(rig: Rig, tmp_path: Path, kind: str, race: str) -> None:
+    name = f"taken-{race}"
+    path = {"policies": "/v1/acl/policy", "roles": "/v1/acl/role", "queries": "/v1/query"}[kind]
+    theirs = {"Name": name, **{"policies": {"Rules": ""}, "roles": {}, "queries": {"Service": {"Service": "a"}}}[kind]}
+    mine = theirs | ({"DNS": {"TTL": "1s"}} if kind == "queries" else {"Description": "mine"})
+    request = ("POST" if kind == "queries" else "PUT", path, theirs)
+    if race != "create":
+        path += "/" + rig.http(*request)["ID"]
+        request = ("DELETE", path) if race == "delete" else ("PUT", path, theirs | {"Name": "renamed"})
+    owns = (
+        f'policies = ["*{kind}-{name}", "{name}"]' if kind == "policies" else f'policies = ["*{kind}-{name}"] {kind} = ["{name}"]'
+    )
+    write_directory(tmp_path, owns, {f"policies/a-{kind}-{name}.hcl": "", f"{kind}/b.json": mine})
+    result = rig.apply(tmp_path, before_write=lambda: rig.writes or rig.http(*request))
+    assert (result.code, "1 of 2 changes" in result.err, rig.apply(tmp_path).code) == (1, True, 0)
 
 
 def test_locked_keys_are_left_alone(rig: Rig, tmp_path: Path) -> None:
@@ -278,6 +322,17 @@ def test_external_node_keeps_its_runtime_state_in_consul(tmp_path: Path) -> None
 @pytest.mark.processes("other programs")
 def test_list_that_consul_unwraps_is_no_difference(tmp_path: Path) -> None:
     entry = {"Kind": "proxy-defaults", "Name": "global", "Config": {"envoy_stats_tags": ["team=blue"]}}
+    root = write_directory(tmp_path / "files", 'config = ["*"]', {"config/a.json": entry})
+    with run_agent(ConsulAgent(tmp_path, "server", *FLAGS)) as agent:
+        assert [Rig(agent).apply(*flags, root).code for flags in ((), ("-dry-run",))] == [0, 0]
+
+
+@pytest.mark.long
+@needs("consul")
+@pytest.mark.skipif(IS_OLD, reason="This Consul has no entry of the kind mesh")
+@pytest.mark.processes("other programs")
+def test_consul_accepts_the_entry_that_has_no_name(tmp_path: Path) -> None:
+    entry = {"Kind": "mesh", "TransparentProxy": {"MeshDestinationsOnly": True}}
     root = write_directory(tmp_path / "files", 'config = ["*"]', {"config/a.json": entry})
     with run_agent(ConsulAgent(tmp_path, "server", *FLAGS)) as agent:
         assert [Rig(agent).apply(*flags, root).code for flags in ((), ("-dry-run",))] == [0, 0]

@@ -55,6 +55,31 @@ def test_bom_crlf_and_leftovers_give_the_same_objects(root: Path) -> None:
     assert "kv/app/port~: skipped" in validate(root).err
 
 
+@pytest.mark.parametrize(
+    ("files", "description"),
+    [
+        ({"shop-a.json": {"Description": "# 1", "Rules": "", "Name": "shop-a"}}, "# 1"),
+        ({"shop-a.hcl": "", "shop-a.json": {"Description": "named by its file"}}, "named by its file"),
+        ({"shop-a.hcl": '/* name = "a" */ acl = "read" acl = "read"'}, None),
+    ],
+)
+def test_fields_tell_the_body_of_a_policy_from_its_rules(root: Path, files: dict, description: str | None) -> None:
+    write_directory(root, OWNS, {f"policies/{name}": content for name, content in files.items()})
+    assert validate(root).code == 0
+    assert read_directory(root).objects["policies"]["shop-a"].document.get("Description") == description
+
+
+def test_repeated_blocks_are_the_items_of_a_list(root: Path) -> None:
+    write_directory(root, OWNS, {"external/a.hcl": 'Node = "a" Address = "a" Checks { Name = "a" } Checks { Name = "b" }'})
+    assert list(read_directory(root).objects["external"]["a"].document["Checks"]) == ["a", "b"]
+
+
+def test_review_shows_the_warnings_that_writing_an_entry_would_give(root: Path) -> None:
+    entry = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocl": "http"}}
+    result = validate(write_directory(root, OWNS, {"config/a.json": entry}))
+    assert (result.code, "config/a.json: Config.protocl has no effect" in result.err) == (0, True)
+
+
 def test_links_within_the_directory_are_followed(root: Path) -> None:
     (root / "kv/app/copy").symlink_to("port")
     (root.parent / "link").symlink_to(root)
@@ -105,6 +130,11 @@ def test_special_files_and_names_are_errors(root: Path) -> None:
         ("config/a.json", {"Kind": "service-defaults", "Name": "a", "Protocl": "http"}, "Protocl"),
         ("config/a.json", {"Kind": "service-intentions", "Name": "a", "Sources": [{"Name": "b", "Action": "alow"}]}, "Action"),
         ("config/a.json", {"Kind": "service-splitter", "Name": "web", "Splits": [{"Weight": 100}]}, "protocol"),
+        ("config/a.hcl", 'Kind = "service-defaults" Name = "a"\nKind = "service-defaults" Name = "b"', "'Kind' is set twice"),
+        ("roles/a.hcl", 'Name = "a"\nName = "b"', "'Name' is set twice"),
+        ("external/a.hcl", 'Node = "a" Address = "a" Service { Service = "a" } Service { Service = "b" }', "'Service' is set"),
+        ("external/a.hcl", 'Node = "a" Address = "a" check { Name = "a" } check { Name = "b" }', "'check' is set twice"),
+        ("external/a.json", {**NODE, "Service": [{"Service": "a"}, {"Service": "b"}]}, "'Service' is set twice"),
         ("queries/a.json", {"Name": "a"}, "Must provide a Service"),
         ("queries/a.json", {"Service": {"Service": "a"}}, "Name is required"),
         ("queries/a.json", {"Name": "a/../b", "Service": {"Service": "a"}}, "invalid name"),

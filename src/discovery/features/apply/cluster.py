@@ -23,6 +23,13 @@ class Cluster:
         return response.json() if response.status == HTTPStatus.OK else None
 
     @cached_property
+    def own_ids(self) -> set[str]:
+        """IDs of the roles and policies from which the token of the command has its permissions."""
+        roles = (self.token or {}).get("Roles") or []
+        holders = filter(None, [self.token, *(self.read(f"/v1/acl/role/{role['ID']}") for role in roles)])
+        return {link["ID"] for link in (*roles, *(policy for each in holders for policy in each.get("Policies") or ()))}
+
+    @cached_property
     def is_consul(self) -> bool:
         """Whether the agent may be Consul's, because it does not serve one of our own endpoints."""
         return self.client.get("/v1/config-entries", {"name": "-"}, accept=range(200, 500)).status != HTTPStatus.OK

@@ -39,7 +39,8 @@ def _explain_value(old: bytes | None, new: bytes) -> str:
     before, plain = (each.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n") for each in (old or b"", new))
     if old not in (None, new) and before.rstrip(b"\n") == plain.rstrip(b"\n"):
         return "only line ends or a byte order mark differ"
-    return "the value has CRLF line ends or a byte order mark" if plain != new and old != new else ""
+    is_marked = plain != new or new.startswith(codecs.BOM_UTF16_LE)
+    return "the value has CRLF line ends or a byte order mark" if is_marked and old != new else ""
 
 
 def _flatten(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:

@@ -1,14 +1,13 @@
 """Policies and roles.
 
-`policies/NAME.hcl` has the rules of a policy. A file with the field `Name` is instead the body of a request to the HTTP API. One
-policy may have both, so that its rules stay readable if it has a description.
+`policies/NAME.hcl` has the rules of a policy. A file with a field such as `Name` is instead the body of a request to the HTTP
+API. One policy may have both, so that its rules stay readable if it has a description.
 """
 
-import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -18,6 +17,9 @@ from discovery.acl.rules import InvalidRules, Match, parse
 from discovery.api_client.client import StatusError
 from discovery.base.errors import InvalidRequest
 from discovery.base.identifiers import fold
+from discovery.config.sources.read import HCL, SourceText
+from discovery.config.sources.read import parse as parse_source
+from discovery.config.sources.tree import ConfigError
 from discovery.features.apply.cluster import Cluster
 from discovery.features.apply.file_names import is_portable
 from discovery.features.apply.plan import Change, Declared, Document, Effect, Stage, Stored, rank_access
@@ -27,53 +29,53 @@ from discovery.server.access.tokens import check_name, complete_role
 from discovery.syntax.user_files import decode_text
 from discovery.validation.sizes import require_sizes
 
-from .base import Conflict, Kind, convert, create_store, decode_body, normalize, parse_file, select, warn, without
+from .base import Conflict, KindWithIds, convert, create_store, decode_body, normalize, parse_file, select, warn, without
 
 _BUILTIN_IDS: Final = {policy.id for policy in BUILTIN_POLICIES}
 _SYSTEM_NAMES: Final = {GLOBAL_MANAGEMENT.name, REPLICATION_POLICY.name, *(policy.name for policy in INITIAL_POLICIES.values())}
 _OWN: Final = "the token of this command has it"
 _ROLE_LISTS: Final = ("Policies", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies")
-_NAME_FIELD: Final = re.compile(rb'(?im)^[^#\n]*\bname"?\s*[:=]\s*"')
+_POLICY_FIELDS: Final = {"name", "description", "datacenters", "rules"}
 _EMPTY_ACL: Final = create_store().acl
-
-
-def _list_ids(holder: Mapping[str, Any] | None, field: str) -> list[str]:
-    return [link["ID"] for link in (holder or {}).get(field) or ()]
 
 
 def _is_system_policy(name: str) -> bool:
     return fold(name) in _SYSTEM_NAMES or name.startswith(("builtin/", name_retirement_policy("")))
 
 
-class _AclKind(Kind):
+class _AclKind(KindWithIds):
     def write(self, cluster: Cluster, old: Stored | None, new: Document | None, /) -> None:
-        path = f"/v1/acl/{self.noun}"
         if old is None:
-            # The servers reject a name that is in use.
-            cluster.client.put(path, new)
+            cluster.client.put(self.path, new)
             return
         send = cluster.client.put if new else cluster.client.delete
         try:
-            send(f"{path}/{old.id}", new, {"cas": old.modify_index})
+            send(f"{self.path}/{old.id}", new, {"cas": old.modify_index})
         except StatusError as error:
             if error.status == HTTPStatus.CONFLICT:
                 raise Conflict from None
             if error.text != CAS_UNSUPPORTED:
                 raise
-            send(f"{path}/{old.id}", new)
+            send(f"{self.path}/{old.id}", new)
 
 
 class Policies(_AclKind):
     name = "policies"
     noun = "policy"
+    path = "/v1/acl/policy"
 
     def decode(self, file: str, data: bytes) -> Iterable[Document]:
-        # Rules have a syntax of their own, so only files that seem to have a name go to this parser.
-        fields = parse_file(file, data) if _NAME_FIELD.search(data) else {}
-        if "name" not in map(str.lower, fields):
-            return [{"Name": file.partition("/")[2].rpartition(".")[0], "Rules": decode_text(file, data)}]
-        document = _normalize_policy(decode_body(fields, AclPolicy))
-        return [document if "rules" in map(str.lower, fields) else without(document, "Rules")]
+        name = file.partition("/")[2].rpartition(".")[0]
+        text = decode_text(file, data)
+        fields = set()
+        # Rules in HCL have a syntax of their own, whose errors `validate` reports.
+        with suppress(*() if file.lower().endswith(".json") else (ConfigError,)):
+            fields = {entry.key.lower() for entry in parse_source(SourceText(file, HCL, text)).root.entries}
+        if not fields & _POLICY_FIELDS:
+            return [{"Name": name, "Rules": text}]
+        policy = decode_body(parse_file(file, data), AclPolicy)
+        document = _normalize_policy(replace(policy, name=policy.name or name))
+        return [document if "rules" in fields else without(document, "Rules")]
 
     def merge(self, first: Declared, second: Document, /) -> Document:
         if first.document.keys() & second.keys() != {"Name"}:
@@ -119,15 +121,15 @@ class Policies(_AclKind):
             return (Stage.MIXED,)
 
     def read(self, cluster: Cluster, patterns: Sequence[str], /) -> Iterator[Stored]:
-        own = _list_ids(cluster.token, "Policies")
-        for role in _list_ids(cluster.token, "Roles"):
-            own += _list_ids(cluster.read(f"/v1/acl/role/{role}"), "Policies")
         for stub in cluster.read("/v1/acl/policies"):
-            if self.is_owned(stub["Name"], patterns) and (row := cluster.read(f"/v1/acl/policy/{stub['ID']}")):
-                protection = _OWN if row["ID"] in own else ""
-                if row["ID"] in _BUILTIN_IDS or _is_system_policy(row["Name"]):
-                    protection = 'it is built in, or "discovery init" manages it'
-                yield Stored(_normalize_policy(convert(row, AclPolicy)), row["ModifyIndex"], row["ID"], protection)
+            if self.is_owned(stub["Name"], patterns) and (row := cluster.read(f"{self.path}/{stub['ID']}")):
+                yield self.load(cluster, row)
+
+    def load(self, cluster: Cluster, row: Document, /) -> Stored:
+        protection = _OWN if row["ID"] in cluster.own_ids else ""
+        if row["ID"] in _BUILTIN_IDS or _is_system_policy(row["Name"]):
+            protection = 'it is built in, or "discovery init" manages it'
+        return Stored(_normalize_policy(convert(row, AclPolicy)), row["ModifyIndex"], row["ID"], protection)
 
     def export(self, document: Document) -> Iterator[tuple[str, Document | bytes]]:
         name = document["Name"]
@@ -164,6 +166,7 @@ def _measure_access(policy: Document, other: Document) -> dict[object, float]:
 class Roles(_AclKind):
     name = "roles"
     noun = "role"
+    path = "/v1/acl/role"
 
     def decode(self, file: str, data: bytes) -> Iterable[Document]:
         return [_normalize_role(decode_body(parse_file(file, data), AclRole))]
@@ -198,9 +201,11 @@ class Roles(_AclKind):
         return (Stage.ROLE,) if is_added else (Stage.RESTRICTION, 1)
 
     def read(self, cluster: Cluster, _patterns: Sequence[str], /) -> Iterator[Stored]:
-        own = _list_ids(cluster.token, "Roles")
-        for row in cluster.read("/v1/acl/roles") or ():
-            yield Stored(_normalize_role(convert(row, AclRole)), row["ModifyIndex"], row["ID"], _OWN if row["ID"] in own else "")
+        return (self.load(cluster, row) for row in cluster.read("/v1/acl/roles") or ())
+
+    def load(self, cluster: Cluster, row: Document, /) -> Stored:
+        protection = _OWN if row["ID"] in cluster.own_ids else ""
+        return Stored(_normalize_role(convert(row, AclRole)), row["ModifyIndex"], row["ID"], protection)
 
 
 def _list_policies(role: Document) -> list[str]:

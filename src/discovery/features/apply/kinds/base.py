@@ -32,6 +32,7 @@ from discovery.syntax.user_files import decode_text
 INVALID: Final = (DiscoveryError, ConfigError, ValueError)
 """Exceptions with which the decoders and validators reject an object."""
 _INDEXES: Final = ("create_index", "modify_index", "hash")
+_ONE_OBJECT: Final = "Remove one of them, or give each object its own file."
 _SCHEMA: Final = Schema((MESH,))
 
 
@@ -72,6 +73,9 @@ class Kind(Rules, ABC):
         """Return the name and the content of each file for an object. A document gets the extension `.json`."""
         return [(self.get_name(document), document)]
 
+    def read_again(self, cluster: Cluster, change: Change) -> Stored | None:
+        return self.read_owned(cluster, [change.name]).get(self.identify(change.new or change.before))
+
     def read_owned(self, cluster: Cluster, patterns: Sequence[str]) -> dict[str, Stored]:
         found = self.read(cluster, patterns)
         return {self.identify(each.document): each for each in found if self.is_owned(self.get_name(each.document), patterns)}
@@ -81,8 +85,7 @@ class Kind(Rules, ABC):
 
         It is read again, because not all writes have check-and-set, and because new runtime state must not stop the command.
         """
-        key = self.identify(change.new or change.before)
-        current = self.read_owned(cluster, [change.name]).get(key)
+        current = self.read_again(cluster, change)
         if current is None or change.old is None:
             if current is not change.old:
                 raise Conflict
@@ -91,6 +94,22 @@ class Kind(Rules, ABC):
             raise Conflict
         else:
             self.write(cluster, current, change.new and self.complete(change.new, current.document))
+
+
+class KindWithIds(Kind):
+    """Kind whose objects are at `path`, followed by their ID."""
+
+    path: str
+
+    @abstractmethod
+    def load(self, cluster: Cluster, row: Document, /) -> Stored:
+        """Convert a response. Raises `ValueError`."""
+
+    def read_again(self, cluster: Cluster, change: Change) -> Stored | None:
+        # A list for each change would take quadratic time. A creation needs no read, as the servers reject a name in use.
+        row = change.old and cluster.read(f"{self.path}/{change.old.id}")
+        # A query comes in a list.
+        return self.load(cluster, row[0] if isinstance(row, list) else row) if row else None
 
 
 @contextmanager
@@ -119,8 +138,9 @@ def create_store() -> StateStore:
 def parse_file(file: str, data: bytes) -> Document:
     """Return the content of a file in HCL or JSON. Raises one of `INVALID`."""
     document = parse(SourceText(file, HCL, decode_text(file, data)))
-    for warning in document.warnings:
-        warn(file, warning)
+    if document.warnings:
+        # With a second object in the file, `-prune` would delete the first one.
+        raise InvalidRequest(f"{document.warnings[0]}. {_ONE_OBJECT}")
     value = to_python(document.root)
     assert isinstance(value, dict)
     return value
@@ -136,8 +156,12 @@ def _create_decoder(record: type) -> Decoder[Any]:
 
 
 def decode_body[R: Record](value: Document, record: type[R]) -> R:
-    """Convert the content of a file as the HTTP API converts a request. Raises `DecodeError`, also for an unknown field."""
-    result: R = _create_decoder(record).convert(coerce(value, record, {}))
+    """Convert the content of a file as the HTTP API converts a request. Raises one of `INVALID`, also for unknown fields."""
+    coerced = coerce(value, record, {})
+    for field, item in value.items():
+        if isinstance(item, list) and len(item) > 1 and isinstance(coerced.get(field), dict):
+            raise InvalidRequest(f"'{field}' is set twice. {_ONE_OBJECT}")
+    result: R = _create_decoder(record).convert(coerced)
     return result
 
 

@@ -26,8 +26,21 @@ from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.state.config_entries import hide_private_key
 from discovery.state.store import StateStore
 from discovery.validation.problems import refuse_added
+from discovery.validation.unsupported_fields import find_gaps
 
-from .base import INVALID, Conflict, Kind, convert, create_store, normalize, parse_file, require_addressable, select, without
+from .base import (
+    INVALID,
+    Conflict,
+    Kind,
+    convert,
+    create_store,
+    normalize,
+    parse_file,
+    require_addressable,
+    select,
+    warn,
+    without,
+)
 
 _COMPUTED: Final = ("Precedence", "LegacyID", "LegacyMeta", "LegacyCreateTime", "LegacyUpdateTime")
 _SOURCE_DEFAULTS: Final = (("Type", "consul"), ("Namespace", "default"), ("Partition", "default"))
@@ -57,6 +70,8 @@ class ConfigEntries(Kind):
         require_addressable(entry["Name"])
         if not (is_preview and entry.get("PrivateKey") == HIDDEN):
             normalize_config_entry(entry["Kind"], entry["Name"], entry)
+        for warning in find_gaps(entry["Kind"], entry) if is_preview else ():
+            warn(change.file, warning)
 
     def rank(self, change: Change, /) -> tuple[int, ...]:
         entry = change.new or {}
@@ -119,7 +134,8 @@ class ConfigEntries(Kind):
     def write(self, cluster: Cluster, old: Stored | None, new: Document | None, /) -> None:
         params = {"cas": old.modify_index if old else 0}
         if new is not None:
-            response = cluster.client.put("/v1/config", new, params)
+            # Consul rejects a name in the one entry of this kind.
+            response = cluster.client.put("/v1/config", without(new, "Name") if new["Kind"] == "mesh" else new, params)
         else:
             assert old is not None
             response = cluster.client.delete(f"/v1/config/{self.get_name(old.document)}", params=params)

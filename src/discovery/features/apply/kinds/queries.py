@@ -13,12 +13,13 @@ from discovery.model.records import PreparedQuery
 from discovery.server.endpoints.prepared_queries import validate_query
 from discovery.validation.sizes import require_sizes
 
-from .base import Kind, convert, create_store, decode_body, normalize, parse_file, require_addressable, select, without
+from .base import KindWithIds, convert, create_store, decode_body, normalize, parse_file, require_addressable, select, without
 
 
-class Queries(Kind):
+class Queries(KindWithIds):
     name = "queries"
     noun = "prepared query"
+    path = "/v1/query"
 
     def decode(self, file: str, data: bytes) -> Iterable[Document]:
         return [without(normalize(decode_body(parse_file(file, data), PreparedQuery)), "ID")]
@@ -55,19 +56,20 @@ class Queries(Kind):
         create_store().queries.validate(query)
 
     def read(self, cluster: Cluster, _patterns: Sequence[str], /) -> Iterator[Stored]:
-        for row in cluster.read("/v1/query") or ():
-            query = convert(row, PreparedQuery)
-            if query.name or query.template.type:
-                protection = "it belongs to a session" if query.session else ""
-                yield Stored(without(normalize(query), "ID"), query.modify_index, query.id, protection)
+        return (self.load(cluster, row) for row in cluster.read(self.path) or () if row["Name"] or row["Template"]["Type"])
+
+    def load(self, _cluster: Cluster, row: Document, /) -> Stored:
+        query = convert(row, PreparedQuery)
+        protection = "it belongs to a session" if query.session else ""
+        return Stored(without(normalize(query), "ID"), query.modify_index, query.id, protection)
 
     def write(self, cluster: Cluster, old: Stored | None, new: Document | None, /) -> None:
         if old is None:
-            cluster.client.post("/v1/query", new)
+            cluster.client.post(self.path, new)
         elif new is None:
-            cluster.client.delete(f"/v1/query/{old.id}")
+            cluster.client.delete(f"{self.path}/{old.id}")
         else:
-            cluster.client.put(f"/v1/query/{old.id}", new)
+            cluster.client.put(f"{self.path}/{old.id}", new)
 
     def export(self, document: Document) -> Iterable[tuple[str, Document | bytes]]:
         return [(self.get_name(document), document | dict.fromkeys(select(document, "Token"), MASK))]
