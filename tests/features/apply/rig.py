@@ -19,6 +19,8 @@ FLAGS = (
     "-bootstrap",
     f'-hcl=connect {{ enabled = true }} acl {{ enabled = true default_policy = "deny" tokens {{ master = "{TOKEN}" }} }}',
 )
+THROUGH_GATEWAYS = {"Kind": "mesh", "Peering": {"PeerThroughMeshGateways": True}}
+"""Entry that Consul accepts and our servers reject."""
 
 
 class Killed(BaseException):

@@ -9,7 +9,7 @@ from tests.framework.agents import Agent
 from tests.framework.consul import IS_OLD, ConsulAgent, run_agent
 from tests.framework.installed_programs import needs
 
-from .rig import FLAGS, Rig, write_directory
+from .rig import FLAGS, THROUGH_GATEWAYS, Rig, write_directory
 
 READ = 'key_prefix "" { policy = "read" }'
 
@@ -255,6 +255,11 @@ def test_config_entries_are_checked_against_the_cluster(rig: Rig, tmp_path: Path
     assert rig.apply("-prune", root).out.startswith("- config entry service-splitter/chain\n~ config entry service-defaults/")
 
 
+def test_protection_that_our_servers_reject_prevents_all_writes(rig: Rig, tmp_path: Path) -> None:
+    result = rig.apply(write_directory(tmp_path, 'config = ["mesh/*"]', {"config/a.json": THROUGH_GATEWAYS}))
+    assert (result.code, "cannot be added" in result.err, rig.writes) == (1, True, [])
+
+
 def test_entry_of_kubernetes_is_not_pruned(rig: Rig, tmp_path: Path) -> None:
     rig.put("/v1/config", intentions("k8s-a", web="allow") | {"Meta": {"external-source": "kubernetes"}})
     root = write_directory(tmp_path, 'config = ["*/k8s-*"]', {"config/a.json": intentions("k8s-b", hidden="allow")})
@@ -331,9 +336,8 @@ def test_list_that_consul_unwraps_is_no_difference(tmp_path: Path) -> None:
 @needs("consul")
 @pytest.mark.skipif(IS_OLD, reason="This Consul has no entry of the kind mesh")
 @pytest.mark.processes("other programs")
-def test_consul_accepts_the_entry_that_has_no_name(tmp_path: Path) -> None:
-    entry = {"Kind": "mesh", "TransparentProxy": {"MeshDestinationsOnly": True}}
-    root = write_directory(tmp_path / "files", 'config = ["*"]', {"config/a.json": entry})
+def test_consul_accepts_an_entry_without_a_name_and_with_its_own_protection(tmp_path: Path) -> None:
+    root = write_directory(tmp_path / "files", 'config = ["*"]', {"config/a.json": THROUGH_GATEWAYS})
     with run_agent(ConsulAgent(tmp_path, "server", *FLAGS)) as agent:
         assert [Rig(agent).apply(*flags, root).code for flags in ((), ("-dry-run",))] == [0, 0]
 

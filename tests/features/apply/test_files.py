@@ -2,14 +2,16 @@
 
 import json
 import os
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from discovery.features.apply.directory import read_directory
+from discovery.features.apply.export import build_files, write_files
 from tests.framework.command_line import run_in_process
 
-from .rig import write_directory
+from .rig import THROUGH_GATEWAYS, write_directory
 
 OWNS = 'kv = ["app/"]\npolicies = ["shop-*"]\nroles = ["*"]\nconfig = ["*"]\nqueries = ["*"]\nexternal = ["*"]'
 NODE = {"Node": "db-1", "Address": "192.0.2.1"}
@@ -78,6 +80,32 @@ def test_review_shows_the_warnings_that_writing_an_entry_would_give(root: Path) 
     entry = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocl": "http"}}
     result = validate(write_directory(root, OWNS, {"config/a.json": entry}))
     assert (result.code, "config/a.json: Config.protocl has no effect" in result.err) == (0, True)
+
+
+def test_protection_that_only_consul_has_is_a_warning(root: Path) -> None:
+    result = validate(write_directory(root, OWNS, {"config/a.json": THROUGH_GATEWAYS}))
+    assert (result.code, "PeerThroughMeshGateways is not supported" in result.err) == (0, True)
+
+
+@pytest.mark.parametrize(
+    ("name", "is_named"),
+    [("db.hcl", True), ("intentions/a/db.json", True), ("docs/a.md", False), ("team/apply.hcl", False), ("package.json", False)],
+)
+def test_file_in_the_wrong_place_is_named(root: Path, name: str, is_named: bool) -> None:
+    result = validate(write_directory(root, OWNS, {name: ""}))
+    assert (result.code, f"{name.partition('/')[0]}: skipped" in result.err) == (0, is_named)
+
+
+def test_git_takes_all_exported_keys_despite_the_ignores_of_a_repository(tmp_path: Path) -> None:
+    names = ["app/build/a", "app/ca.pem", "app/error.log"]
+    write_files(tmp_path / "cluster", build_files({"kv": [{"Name": name, "Flags": 0, "Value": b""} for name in names]}))
+    leftovers = {"cluster/kv/app/a~": "", "cluster/kv/app/.env": "", "cluster/kv/app/a.bak": ""}
+    write_directory(tmp_path, "", {".gitignore": "build/\n*.pem\n*.log\n*~\n.env\n*.bak\n", **leftovers})
+    subprocess.run(["git", "init", "-q"], cwd=tmp_path, check=True)
+    listed = subprocess.check_output(
+        ["git", "ls-files", "-o", "--exclude-standard", "app"], cwd=tmp_path / "cluster/kv", text=True
+    )
+    assert listed.split() == names
 
 
 def test_links_within_the_directory_are_followed(root: Path) -> None:

@@ -1,6 +1,7 @@
 """Reading of a directory: its scope in `apply.hcl`, and the objects in its files."""
 
 import difflib
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -72,8 +73,12 @@ def read_directory(root: Path) -> Directory:
                         _add_file(kind, file, data, scope.get(kind.name, ()), objects[kind.name])
                     except INVALID as error:
                         problems.append(f"{file}: {str(error).removeprefix(f'{file}: ').replace(f' parse {file}:', ' parse:')}")
-            elif not is_ignored(entry.name) and (similar := difflib.get_close_matches(entry.name.lower(), CONTENT, 1, 0.85)):
+            elif is_ignored(entry.name) or entry.name == SCOPE_FILE or os.path.lexists(entry / SCOPE_FILE):
+                continue
+            elif similar := difflib.get_close_matches(entry.name.lower(), CONTENT, 1, 0.85):
                 problems.append(f'{entry.name} would be ignored. If it has objects, rename it to "{similar[0]}".')
+            elif entry.suffix == ".hcl" or any(each.suffix in (".hcl", ".json") for each in entry.rglob("*")):
+                warn(entry.name, f"skipped. Objects belong in one of: {', '.join(CONTENT)}.")
     except OSError as error:
         problems.append(format_file_error("open", error))
     refuse(problems)

@@ -6,6 +6,7 @@ import re
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
+from typing import Final
 
 from .directory import SCOPE_FILE, Scope
 from .file_names import is_portable
@@ -13,6 +14,11 @@ from .kinds import KEYS, KINDS
 from .kinds.base import encode_json
 from .kinds.keys import KEY_LIST
 from .plan import Document
+
+_GIT_FILES: Final = {
+    ".gitattributes": b"# Values are bytes, so git must not convert their line ends.\n* -text\n",
+    ".gitignore": b"# apply -prune would delete a key whose file git ignores.\n![!.#]*\n*~\n*.bak\n*.orig\n*.rej\n",
+}
 
 
 class _Files:
@@ -56,7 +62,7 @@ def build_files(objects: Mapping[str, Iterable[Document]]) -> dict[str, bytes]:
             else:
                 files.add_document(name, file, content)
     if any(path.startswith(f"{KEYS.name}/") for path in files.contents):
-        files.contents[f"{KEYS.name}/.gitattributes"] = b"# Values are bytes, so git must not convert their line ends.\n* -text\n"
+        files.contents |= {f"{KEYS.name}/{name}": content for name, content in _GIT_FILES.items()}
     return files.contents | ({KEY_LIST: encode_json(listed)} if listed else {})
 
 

@@ -3,6 +3,8 @@
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import chain
 from typing import Any, Final
 
 from discovery.api_client.client import StatusError
@@ -26,7 +28,7 @@ from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.state.config_entries import hide_private_key
 from discovery.state.store import StateStore
 from discovery.validation.problems import refuse_added
-from discovery.validation.unsupported_fields import find_gaps
+from discovery.validation.unsupported_fields import find_gaps, list_protections
 
 from .base import (
     INVALID,
@@ -104,20 +106,21 @@ class ConfigEntries(Kind):
                 response = cluster.client.get(f"/v1/config/{kind}", accept=(200, 403))
                 for row in (response.status == 200 and response.json()) or ():
                     store.apply([_build_command(_normalize_entry(row), "upsert")])
+        attempt = partial(_try_change, store, may_be_consul=not cluster or cluster.is_consul)
         ordered: list[Change] = []
         waiting: list[tuple[Change, str]] = []
         for change in changes:
             if change.kind != self.name:
                 ordered.append(change)
-            elif problem := _try_change(store, change):
+            elif problem := attempt(change):
                 waiting.append((change, problem))
             else:
                 ordered.append(change)
-                while ready := next((each for each in waiting if not _try_change(store, each[0])), None):
+                while ready := next((each for each in waiting if not attempt(each[0])), None):
                     waiting.remove(ready)
                     ordered.append(ready[0])
         changes[:] = ordered
-        yield from ((change, _try_change(store, change)) for change, _ in waiting)
+        yield from ((change, attempt(change)) for change, _ in waiting)
 
     def read(self, cluster: Cluster, patterns: Sequence[str], /) -> Iterator[Stored]:
         # Exact names need no permission to list their kind.
@@ -190,12 +193,14 @@ def _build_command(entry: Document, operation: str) -> ConfigEntryChange:
     return ConfigEntryChange(request, is_admitted=True)
 
 
-def _try_change(store: StateStore, change: Change) -> str:
+def _try_change(store: StateStore, change: Change, *, may_be_consul: bool) -> str:
     """Apply a change to `store` as the leader would, or return the reason to reject it."""
     command = _build_command(change.new or change.before, "upsert" if change.new else "delete")
+    # Consul has the protections that our servers reject as unsupported.
+    accepted = list(list_protections(find_gaps(command.request.kind, command.request.entry or {}))) if may_be_consul else []
     try:
         for rule in list_rules(store.feature(MeshState), command.request):
-            refuse_added(rule.after, rule.before)
+            refuse_added(rule.after, chain(rule.before, accepted))
     except INVALID as error:
         return str(error)
     (result,) = store.apply([command])
