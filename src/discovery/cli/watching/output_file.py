@@ -11,10 +11,12 @@ Comparing the handler's output with the file would not be enough: after a kill i
 """
 
 import contextlib
+import errno
 import fcntl
 import json
 import math
 import os
+import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -24,7 +26,7 @@ from discovery.syntax.user_files import InvalidFile, decode_json
 
 
 class OutputFile:
-    """File and its markers. Get it from `open_output`. The methods raise `OSError`."""
+    """File and its markers. Get it from `open_output`. The methods raise `OSError` and `CommandError`."""
 
     def __init__(self, path: Path, state: Path) -> None:
         self._path = path
@@ -40,9 +42,21 @@ class OutputFile:
         if status and content == old:
             return
         staged = self._state / "next"
-        atomic_write(staged, content, 0o666, like=status)
+        try:
+            atomic_write(staged, content, 0o666, like=status)
+        except PermissionError as error:
+            if status is None or error.errno != errno.EPERM:
+                raise
+            raise CommandError(
+                f"this user cannot give the new file the owner and group {status.st_uid}:{status.st_gid} of {self._path}. "
+                "Change them with chown, or run the watch as root"
+            ) from None
         atomic_write(self._previous if status else self._absent, old, like=status)
         try:
+            for copy in (staged, self._previous) if status else ():
+                # Without its POSIX ACL or SELinux label, the file would have other readers.
+                shutil.copystat(self._path, copy)
+                os.utime(copy)
             self._move_into_place(staged)
             check()
             atomic_write(self._changed, b"")
@@ -73,11 +87,13 @@ class OutputFile:
         A deletion that the watch has missed until its tombstone expired looks the same, and needs the operator's confirmation.
         """
         path = self._state / "index"
-        last = decode_json(str(path), path.read_bytes()).get(query, 0) if path.exists() else 0
+        # Watches with other queries may write the same file.
+        indexes = decode_json(str(path), path.read_bytes()) if path.exists() else {}
+        last = indexes.get(query, 0)
         is_lost = is_empty and index < last
         required = math.inf if is_lost else index * (not is_empty)
         if required != last:
-            atomic_write(path, json.dumps({query: required}).encode())
+            atomic_write(path, json.dumps(indexes | {query: required}).encode())
         if is_lost:
             raise CommandError(
                 "the result is empty and has a lower index than before, so the servers may have lost their data. "
@@ -115,6 +131,8 @@ def open_output(name: str) -> Iterator[OutputFile]:
             file.recover()
             yield file
     except OSError as error:
+        if error.errno == errno.EBUSY:
+            raise CommandError(f"{path} is a mount point, so it cannot be replaced. Mount its directory instead") from None
         error.filename = error.filename or path
         raise CommandError(format_file_error("write", error)) from None
     except InvalidFile as error:
