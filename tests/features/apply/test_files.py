@@ -89,7 +89,13 @@ def test_protection_that_only_consul_has_is_a_warning(root: Path) -> None:
 
 @pytest.mark.parametrize(
     ("name", "is_named"),
-    [("db.hcl", True), ("intentions/a/db.json", True), ("docs/a.md", False), ("team/apply.hcl", False), ("package.json", False)],
+    [
+        ("db.hcl", True),
+        ("intentions/a/db.json", True),
+        ("notes/a.txt", False),
+        ("team/apply.hcl", False),
+        ("package.json", False),
+    ],
 )
 def test_file_in_the_wrong_place_is_named(root: Path, name: str, is_named: bool) -> None:
     result = validate(write_directory(root, OWNS, {name: ""}))

@@ -108,8 +108,10 @@ class KindWithIds(Kind):
     def read_again(self, cluster: Cluster, change: Change) -> Stored | None:
         # A list for each change would take quadratic time. A creation needs no read, as the servers reject a name in use.
         row = change.old and cluster.read(f"{self.path}/{change.old.id}")
+        if not row:
+            return None
         # A query comes in a list.
-        return self.load(cluster, row[0] if isinstance(row, list) else row) if row else None
+        return self.load(cluster, row[0] if isinstance(row, list) else row)
 
 
 @contextmanager
