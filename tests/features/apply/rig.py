@@ -19,6 +19,8 @@ FLAGS = (
     "-bootstrap",
     f'-hcl=connect {{ enabled = true }} acl {{ enabled = true default_policy = "deny" tokens {{ master = "{TOKEN}" }} }}',
 )
+THROUGH_GATEWAYS = {"Kind": "mesh", "Peering": {"PeerThroughMeshGateways": True}}
+"""Entry that Consul accepts and our servers reject."""
 
 
 class Killed(BaseException):
@@ -30,6 +32,8 @@ class Rig:
         self.address = f"{agent.address}:{HTTP_PORT}"
         self.writes: list[tuple[str, object]] = []
         """Path and body of each request of the last command that may have changed something."""
+        self.paths: list[str] = []
+        """Path of each request of the last command."""
 
     def http(self, method: str, path: str, body: object = None):
         data = body if isinstance(body, bytes | None) else json.dumps(body).encode()
@@ -65,9 +69,11 @@ class Rig:
     @contextmanager
     def _observe(self, before_write: Callable[[], object]) -> Iterator[None]:
         self.writes = []
+        self.paths = []
         send = Client._request
 
         def observe(client, method, path, params, body, accept):
+            self.paths.append(path)
             is_trial = isinstance(body, list) and body[0].get("KV", {}).get("Verb") in ("get", "check-index")
             if method != "GET" and not is_trial:
                 before_write()

@@ -2,14 +2,16 @@
 
 import json
 import os
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from discovery.features.apply.directory import read_directory
+from discovery.features.apply.export import build_files, write_files
 from tests.framework.command_line import run_in_process
 
-from .rig import write_directory
+from .rig import THROUGH_GATEWAYS, write_directory
 
 OWNS = 'kv = ["app/"]\npolicies = ["shop-*"]\nroles = ["*"]\nconfig = ["*"]\nqueries = ["*"]\nexternal = ["*"]'
 NODE = {"Node": "db-1", "Address": "192.0.2.1"}
@@ -53,6 +55,63 @@ def test_bom_crlf_and_leftovers_give_the_same_objects(root: Path) -> None:
         (root / name).write_text("leftover")
     assert read_directory(root) == expected
     assert "kv/app/port~: skipped" in validate(root).err
+
+
+@pytest.mark.parametrize(
+    ("files", "description"),
+    [
+        ({"shop-a.json": {"Description": "# 1", "Rules": "", "Name": "shop-a"}}, "# 1"),
+        ({"shop-a.hcl": "", "shop-a.json": {"Description": "named by its file"}}, "named by its file"),
+        ({"shop-a.hcl": '/* name = "a" */ acl = "read" acl = "read"'}, None),
+    ],
+)
+def test_fields_tell_the_body_of_a_policy_from_its_rules(root: Path, files: dict, description: str | None) -> None:
+    write_directory(root, OWNS, {f"policies/{name}": content for name, content in files.items()})
+    assert validate(root).code == 0
+    assert read_directory(root).objects["policies"]["shop-a"].document.get("Description") == description
+
+
+def test_repeated_blocks_are_the_items_of_a_list(root: Path) -> None:
+    write_directory(root, OWNS, {"external/a.hcl": 'Node = "a" Address = "a" Checks { Name = "a" } Checks { Name = "b" }'})
+    assert list(read_directory(root).objects["external"]["a"].document["Checks"]) == ["a", "b"]
+
+
+def test_review_shows_the_warnings_that_writing_an_entry_would_give(root: Path) -> None:
+    entry = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocl": "http"}}
+    result = validate(write_directory(root, OWNS, {"config/a.json": entry}))
+    assert (result.code, "config/a.json: Config.protocl has no effect" in result.err) == (0, True)
+
+
+def test_protection_that_only_consul_has_is_a_warning(root: Path) -> None:
+    result = validate(write_directory(root, OWNS, {"config/a.json": THROUGH_GATEWAYS}))
+    assert (result.code, "PeerThroughMeshGateways is not supported" in result.err) == (0, True)
+
+
+@pytest.mark.parametrize(
+    ("name", "is_named"),
+    [
+        ("db.hcl", True),
+        ("intentions/a/db.json", True),
+        ("notes/a.txt", False),
+        ("team/apply.hcl", False),
+        ("package.json", False),
+    ],
+)
+def test_file_in_the_wrong_place_is_named(root: Path, name: str, is_named: bool) -> None:
+    result = validate(write_directory(root, OWNS, {name: ""}))
+    assert (result.code, f"{name.partition('/')[0]}: skipped" in result.err) == (0, is_named)
+
+
+def test_git_takes_all_exported_keys_despite_the_ignores_of_a_repository(tmp_path: Path) -> None:
+    names = ["app/build/a", "app/ca.pem", "app/error.log"]
+    write_files(tmp_path / "cluster", build_files({"kv": [{"Name": name, "Flags": 0, "Value": b""} for name in names]}))
+    leftovers = {"cluster/kv/app/a~": "", "cluster/kv/app/.env": "", "cluster/kv/app/a.bak": ""}
+    write_directory(tmp_path, "", {".gitignore": "build/\n*.pem\n*.log\n*~\n.env\n*.bak\n", **leftovers})
+    subprocess.run(["git", "init", "-q"], cwd=tmp_path, check=True)
+    listed = subprocess.check_output(
+        ["git", "ls-files", "-o", "--exclude-standard", "app"], cwd=tmp_path / "cluster/kv", text=True
+    )
+    assert listed.split() == names
 
 
 def test_links_within_the_directory_are_followed(root: Path) -> None:
@@ -105,6 +164,11 @@ def test_special_files_and_names_are_errors(root: Path) -> None:
         ("config/a.json", {"Kind": "service-defaults", "Name": "a", "Protocl": "http"}, "Protocl"),
         ("config/a.json", {"Kind": "service-intentions", "Name": "a", "Sources": [{"Name": "b", "Action": "alow"}]}, "Action"),
         ("config/a.json", {"Kind": "service-splitter", "Name": "web", "Splits": [{"Weight": 100}]}, "protocol"),
+        ("config/a.hcl", 'Kind = "service-defaults" Name = "a"\nKind = "service-defaults" Name = "b"', "'Kind' is set twice"),
+        ("roles/a.hcl", 'Name = "a"\nName = "b"', "'Name' is set twice"),
+        ("external/a.hcl", 'Node = "a" Address = "a" Service { Service = "a" } Service { Service = "b" }', "'Service' is set"),
+        ("external/a.hcl", 'Node = "a" Address = "a" check { Name = "a" } check { Name = "b" }', "'check' is set twice"),
+        ("external/a.json", {**NODE, "Service": [{"Service": "a"}, {"Service": "b"}]}, "'Service' is set twice"),
         ("queries/a.json", {"Name": "a"}, "Must provide a Service"),
         ("queries/a.json", {"Service": {"Service": "a"}}, "Name is required"),
         ("queries/a.json", {"Name": "a/../b", "Service": {"Service": "a"}}, "invalid name"),

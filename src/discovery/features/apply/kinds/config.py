@@ -3,6 +3,8 @@
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import chain
 from typing import Any, Final
 
 from discovery.api_client.client import StatusError
@@ -26,8 +28,21 @@ from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.state.config_entries import hide_private_key
 from discovery.state.store import StateStore
 from discovery.validation.problems import refuse_added
+from discovery.validation.unsupported_fields import find_gaps, list_protections
 
-from .base import INVALID, Conflict, Kind, convert, create_store, normalize, parse_file, require_addressable, select, without
+from .base import (
+    INVALID,
+    Conflict,
+    Kind,
+    convert,
+    create_store,
+    normalize,
+    parse_file,
+    require_addressable,
+    select,
+    warn,
+    without,
+)
 
 _COMPUTED: Final = ("Precedence", "LegacyID", "LegacyMeta", "LegacyCreateTime", "LegacyUpdateTime")
 _SOURCE_DEFAULTS: Final = (("Type", "consul"), ("Namespace", "default"), ("Partition", "default"))
@@ -57,6 +72,8 @@ class ConfigEntries(Kind):
         require_addressable(entry["Name"])
         if not (is_preview and entry.get("PrivateKey") == HIDDEN):
             normalize_config_entry(entry["Kind"], entry["Name"], entry)
+        for warning in find_gaps(entry["Kind"], entry) if is_preview else ():
+            warn(change.file, warning)
 
     def rank(self, change: Change, /) -> tuple[int, ...]:
         entry = change.new or {}
@@ -89,20 +106,21 @@ class ConfigEntries(Kind):
                 response = cluster.client.get(f"/v1/config/{kind}", accept=(200, 403))
                 for row in (response.status == 200 and response.json()) or ():
                     store.apply([_build_command(_normalize_entry(row), "upsert")])
+        attempt = partial(_try_change, store, may_be_consul=not cluster or cluster.is_consul)
         ordered: list[Change] = []
         waiting: list[tuple[Change, str]] = []
         for change in changes:
             if change.kind != self.name:
                 ordered.append(change)
-            elif problem := _try_change(store, change):
+            elif problem := attempt(change):
                 waiting.append((change, problem))
             else:
                 ordered.append(change)
-                while ready := next((each for each in waiting if not _try_change(store, each[0])), None):
+                while ready := next((each for each in waiting if not attempt(each[0])), None):
                     waiting.remove(ready)
                     ordered.append(ready[0])
         changes[:] = ordered
-        yield from ((change, _try_change(store, change)) for change, _ in waiting)
+        yield from ((change, attempt(change)) for change, _ in waiting)
 
     def read(self, cluster: Cluster, patterns: Sequence[str], /) -> Iterator[Stored]:
         # Exact names need no permission to list their kind.
@@ -119,7 +137,8 @@ class ConfigEntries(Kind):
     def write(self, cluster: Cluster, old: Stored | None, new: Document | None, /) -> None:
         params = {"cas": old.modify_index if old else 0}
         if new is not None:
-            response = cluster.client.put("/v1/config", new, params)
+            # Consul rejects a name in the one entry of this kind.
+            response = cluster.client.put("/v1/config", without(new, "Name") if new["Kind"] == "mesh" else new, params)
         else:
             assert old is not None
             response = cluster.client.delete(f"/v1/config/{self.get_name(old.document)}", params=params)
@@ -174,12 +193,14 @@ def _build_command(entry: Document, operation: str) -> ConfigEntryChange:
     return ConfigEntryChange(request, is_admitted=True)
 
 
-def _try_change(store: StateStore, change: Change) -> str:
+def _try_change(store: StateStore, change: Change, *, may_be_consul: bool) -> str:
     """Apply a change to `store` as the leader would, or return the reason to reject it."""
     command = _build_command(change.new or change.before, "upsert" if change.new else "delete")
+    # Consul has the protections that our servers reject as unsupported.
+    accepted = list(list_protections(find_gaps(command.request.kind, command.request.entry or {}))) if may_be_consul else []
     try:
         for rule in list_rules(store.feature(MeshState), command.request):
-            refuse_added(rule.after, rule.before)
+            refuse_added(rule.after, chain(rule.before, accepted))
     except INVALID as error:
         return str(error)
     (result,) = store.apply([command])
