@@ -226,7 +226,7 @@ NOT_SENT: Final = _set("""
 that ask for a protection which we refuse to add."""
 _AFTER_1_16: Final = _set("""
     Proxy.MutualTLSMode HealthCheck.Interval HealthCheck.Timeout InitialDelay StartupGrace HoldDown PanicThreshold SwitchedBy
-    IsReturning
+    IsReturning QueryService.Splits CheckServiceNode.Exclusive
     StatusChangedAt Ports LocalServicePorts DestinationPort AI SessionName ServiceSpec.Locality TemplatedPolicies AclToken.Name
     AclToken.Rules TokenNameFormat BindVars RateLimits MaxRequestHeadersKB EnforcingConsecutiveGatewayFailure Consecutive5xx
     ConsecutiveGatewayFailure UpstreamLimits.PassiveHealthCheck CaseInsensitive DisableAutoHostRewrite Contains IgnoreCase
