@@ -107,7 +107,9 @@ class Recording:
     def wait(self) -> None:
         """Wait until the duration has passed, or all sources have ended."""
         for file, thread in self._threads.items():
-            thread.join(self._end - time.monotonic() if file == _LOGS else None)
+            # Python handles a signal that arrives just before a wait only after that wait, so each one is short.
+            while thread.is_alive() and (file != _LOGS or time.monotonic() < self._end):
+                thread.join(0.1)
 
     def list_errors(self) -> dict[str, str]:
         """Return why files are missing or incomplete, by their names."""
