@@ -17,7 +17,7 @@ SETTINGS = "disable_update_check = true performance { raft_multiplier = 1 }"
 OWN_NAMES: Final = re.compile(
     r"(AgentCommand|Callers|Etcd|External|History|OIDC|Peering|Pod|Range)\.|Catalog\.RegisterMany|KVS\.(Locks|Search)|"
     r"Status\.(Bootstrap|Capture|Delays|Digest|Leave|ReadIndex|Rebuild)|Operator\.State(Compare|Comparison|Repair)|"
-    r"Operator\.(AcceptPrimary|Replication)|ConfigEntry\.(Names|Validate)|Internal\.("
+    r"PreparedQuery\.ApplySplit|Operator\.(AcceptPrimary|Replication)|ConfigEntry\.(Names|Validate)|Internal\.("
     r"AccessDecisions|Changes|MeshConfiguration|NodeHealth|Permissions|RecentChanges|ServerReports|ServiceHealth|ServiceSummaries|"
     r"(AuthMethod|BindingRule|Policy|Role|Token)(Set|Delete)If|"
     r"APIGateway|ClosedProxies|MeshPeers|Origin|StartRecording|TokenUse|Topology|Usage|(Repeat|Set)?VirtualIPs?|WriteAccess)"

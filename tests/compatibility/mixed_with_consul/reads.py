@@ -98,7 +98,7 @@ DATA: Final = (
 NOT_COMPARED: Final = {
     r"agent/(?!connect/)|event/list|acl/templated-polic|openapi\.json|/debug/": "the agent replies without a server",
     r"history/|internal/etcd/|internal/acl/|events/stream|config-entries|operator/(state/|replication|range/)": "only we have it",
-    r"internal/ui/(topology|service-health|node-health|changes|kv-search|locks|servers|permissions)": "only we have it",
+    r"internal/ui/(topology|service-health|node-health|changes|kv-search|locks|servers|permissions|splits)": "only we have it",
     r"callers|discovery/prometheus|acl/oidc/methods|internal/ui/(closed-proxies|dns-status|frozen-checks)": "only we have it",
     r"peering|internal/ui/exported-services": "these clusters have no peers; see tests/features/peering/test_real_consul.py",
     r"snapshot": "each binary has its own format",

@@ -18,6 +18,7 @@ from discovery.features.callers import record as r
 from discovery.features.callers.schema import Report, ReportReply
 from discovery.model.feature import Schema
 from discovery.model.rpc.methods import Method
+from discovery.model.server_members import GROUPED_CAPABILITIES
 from discovery.tasks import runtime
 from discovery.transport.rpc.client import RpcPool
 from tests.framework.agents import SEEDS, Agent, BackEnd, Cluster, running, time_of_day
@@ -221,6 +222,7 @@ def test_client_does_not_call_servers_that_cannot_take_reports(
     if is_old:
         announce = Schema.encode_capabilities
         monkeypatch.setattr(Schema, "encode_capabilities", lambda schema: announce(schema).replace("callers ", ""))
+        monkeypatch.setitem(GROUPED_CAPABILITIES, "v5", tuple(set(GROUPED_CAPABILITIES["v5"]) - {"callers"}))
     with running(cluster):
         (client,) = cluster.clients
         look_up(client, "web")
