@@ -8,6 +8,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
+from discovery.storage.files import atomic_write
+
 from .directory import SCOPE_FILE, Scope
 from .file_names import is_portable
 from .kinds import KEYS, KINDS
@@ -89,6 +91,6 @@ def write_files(root: Path, files: Mapping[str, bytes]) -> None:
         for name, data in files.items():
             path = Path(staging, name)
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(data)
+            atomic_write(path, data, 0o666, is_durable=False)
         for entry in sorted(Path(staging).iterdir(), key=lambda each: each.name == SCOPE_FILE):
             entry.rename(root / entry.name)
