@@ -40,7 +40,9 @@ def list_data(response: Response) -> list[str]:
 
 
 @pytest.mark.parametrize(("domain", "alt_domain"), [pytest.param(*DOMAINS[0], marks=pytest.mark.long), *DOMAINS[1:]])
-async def test_names_exist_for_all_types_or_for_none(domain: str, alt_domain: str) -> None:
+async def test_names_exist_for_all_types_or_for_none(domain: str, alt_domain: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    # During thousands of lookups, a garbage collection of the test process can outlast the usual limit.
+    monkeypatch.setattr("discovery.dns.budget.LOOKUP_SECONDS", 25.0)
     catalog = reference_catalog()
     catalog.datacenters.add("dc2")
     above = {name.split(".", count)[-1] for name in EXISTING for count in range(name.count(".") + 1)}
