@@ -9,6 +9,7 @@ LISTED: Final = {
     "tests/unit/http/test_common.py": "only root may give files away",
     "tests/compatibility/consul_clients/test_consul_k8s.py": "set CONSUL_K8S_",
     "tests/release/docs/test_peering.py": "set CONSUL_PEERING_PROGRAM",
+    "tests/features/apply/test_apply.py": "This Consul has no entry of the kind mesh",
     "tests/features/etcd/faults/test_nemesis.py": "part of the long run",
     "tests/features/mesh/xds/test_real_dataplane.py": "set CONSUL_DATAPLANE_PROGRAM",
     "tests/features/peering/test_real_consul.py": "set CONSUL_PEERING_PROGRAM",
