@@ -180,7 +180,7 @@ class SimulatedAgent:
         self.tokens = tokens = settings.token_slots(options)
         tokens.dns = fleet.dns_token
         self.gossip = SimpleNamespace(
-            members=pool.servers.values,
+            servers=pool.servers.values,
             cluster_size=lambda: fleet.workload.scaled_size,
             lan=SimpleNamespace(coordinate=lambda: records.Coordinate(vec=[0.0001] * 8, error=0.2, height=0.00001)),
         )

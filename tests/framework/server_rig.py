@@ -73,6 +73,7 @@ class FakePool:
     def gossip(self) -> Gossip:
         return Gossip(
             members=lambda: list(self.members.values()),
+            servers=lambda: [each for each in self.members.values() if each.tags.get("role") == "consul"],
             find_members=lambda name: [each for each in self.members.values() if each.name.lower() == name.lower()],
             fire=lambda name, payload: self.fired.append((name, payload)),
         )

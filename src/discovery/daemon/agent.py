@@ -419,7 +419,7 @@ class Agent:
     def _create_client_mode(self) -> AgentMode:
         return ClientMode(
             self.options,
-            self.gossip.members,
+            self.gossip.servers,
             access=self.access,
             tls=self.certificates.rpc,
             metrics=self.metrics,

@@ -38,7 +38,7 @@ _REBALANCE_SECONDS: Final = (120.0, 180.0)
 class ClientMode:
     """Implementation of `AgentMode` for clients. It tracks the servers to which `ClientDelegate` sends requests.
 
-    `members` returns the members of the LAN pool. `on_new_server` is called when a server joins.
+    `members` returns the servers in the LAN pool. `on_new_server` is called when a server joins.
     """
 
     server = None

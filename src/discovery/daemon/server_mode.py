@@ -110,6 +110,7 @@ class ServerMode:
             agent_options=options,
             gossip=Gossip(
                 members=gossip.members,
+                servers=gossip.servers,
                 find_members=gossip.find_members,
                 fire=gossip.fire_event,
                 announce_restore=gossip.announce_restore,
@@ -257,7 +258,7 @@ class ServerMode:
     # --- Gossip events -----------------------------------------------------------------------------------------------
 
     def find_missing_servers(self) -> str:
-        servers = find_servers(self._gossip.members(), self._options.datacenter)
+        servers = find_servers(self._gossip.servers(), self._options.datacenter)
         alive = [server for server in servers if server.status == ALIVE]
         voters = self._server.replica.configuration.voters()
         expect = self._options.bootstrap_expect

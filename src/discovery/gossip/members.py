@@ -20,7 +20,7 @@ import msgspec
 
 from discovery.base.identifiers import parse_ip
 
-from .codec import MalformedMessage
+from .codec import MalformedMessage, pack
 from .messages import Alive, Dead, NodeRecord, NodeState, Suspect
 from .suspicion import Suspicion
 from .timers import Timer
@@ -33,6 +33,8 @@ VSN_SIZE: Final = 6
 MAX_INCARNATION: Final = 0xFFFF_FFFF
 _HALF_RANGE: Final = 1 << 31
 MAX_NAME_BYTES: Final = 256
+_CACHED_ADDRESSES: Final = 16_384
+"""More than the largest pool, because a push/pull converts all addresses in turn."""
 
 
 def is_newer(incarnation: int, other: int) -> bool:
@@ -53,7 +55,7 @@ def is_valid_name(name: str) -> bool:
     return len(name.encode()) <= MAX_NAME_BYTES and name.isprintable()
 
 
-@lru_cache(maxsize=4096)
+@lru_cache(maxsize=_CACHED_ADDRESSES)
 def format_ip(addr: bytes) -> str:
     """Return an IP address of 4 or 16 bytes as text. An IPv4-mapped IPv6 address becomes IPv4. Raises `MalformedMessage`."""
     if len(addr) not in IP_SIZES:
@@ -61,7 +63,7 @@ def format_ip(addr: bytes) -> str:
     return str(parse_ip(addr))
 
 
-@lru_cache(maxsize=4096)
+@lru_cache(maxsize=_CACHED_ADDRESSES)
 def pack_ip(text: str) -> bytes:
     return ip_address(text).packed
 
@@ -86,6 +88,8 @@ class Node(msgspec.Struct, eq=False):
     round_trip: float = 0.0
     """Shortest time in seconds that a probe of the node has taken. 0 before the first ack."""
     tcp_only_at: float = -math.inf
+    encoded: tuple[object, bytes] = (None, b"")
+    """Fields of the record that was last encoded, and the result. After an outage, thousands of agents join a server at once."""
 
     @property
     def is_dead_or_left(self) -> bool:
@@ -103,6 +107,12 @@ class Node(msgspec.Struct, eq=False):
     def to_record(self) -> NodeRecord:
         host, port = self.address
         return NodeRecord(self.name, pack_ip(host), port, self.meta, self.incarnation, self.state, self.vsn)
+
+    def encode_record(self) -> bytes:
+        fields = (self.incarnation, self.state, self.address, self.meta, self.vsn)
+        if fields != self.encoded[0]:
+            self.encoded = fields, pack(self.to_record())
+        return self.encoded[1]
 
 
 def to_node_record(alive: Alive) -> NodeRecord:

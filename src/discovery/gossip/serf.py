@@ -35,7 +35,6 @@ from typing import Final
 
 import msgspec
 
-from discovery.base.identifiers import fold
 from discovery.model.server_members import CLUSTER_TAG, RECONNECT_TIMEOUT_TAG
 from discovery.syntax.duration import Duration, InvalidDuration
 
@@ -59,6 +58,7 @@ from .events import (
 )
 from .keys import AfterStored, KeyResult
 from .lamport import RING_SIZE, LamportClock, LamportRing, find_max_time
+from .member_table import MemberState, MemberTable, create_member
 from .members import VSN_SIZE, Address, Node, format_ip, is_valid_name
 from .messages import NodeRecord, NodeState
 from .packets import MAX_USER_MESSAGE_BYTES, Packet
@@ -170,48 +170,6 @@ class SerfOptions(msgspec.Struct, frozen=True, kw_only=True):
     leave_propagate_delay: float = 3.0
 
 
-class _MemberState(msgspec.Struct, eq=False):
-    """Member of the pool.
-
-    `status_ltime` is the Lamport time of the latest intent about it. `left_at` is the time at which it failed or left.
-    """
-
-    name: str
-    address: Address
-    tags: dict[str, str]
-    vsn: bytes
-    status: MemberStatus
-    status_ltime: int = 0
-    left_at: float = 0.0
-    meta: bytes = b""
-    """Encoded form of `tags`."""
-
-    def update(self, node: Node) -> None:
-        self.tags = decode_tags(node.meta)
-        self.meta = node.meta
-        self.address = node.address
-        self.vsn = node.vsn
-
-    def export(self) -> Member:
-        return _create_member(self.name, self.address, self.tags, self.status, self.vsn)
-
-
-def _create_member(name: str, address: Address, tags: dict[str, str], status: MemberStatus, vsn: bytes) -> Member:
-    return Member(
-        name=name,
-        address=address[0],
-        port=address[1],
-        tags=tags,
-        status=status,
-        protocol_min=vsn[0],
-        protocol_max=vsn[1],
-        protocol_cur=vsn[2],
-        delegate_min=vsn[3],
-        delegate_max=vsn[4],
-        delegate_cur=vsn[5],
-    )
-
-
 class _RecentIntent(msgspec.Struct, frozen=True):
     """Latest join or leave intent about a node that is not in the member list: it is not known yet, or was removed."""
 
@@ -239,9 +197,7 @@ class Serf:
         self._recent_event_bytes = 0
         self._vivaldi = Vivaldi(rng)
         self._ack_payload: bytes | None = None
-        self._members: dict[str, _MemberState] = {}
-        self._spellings: dict[str, list[_MemberState]] = {}
-        """Members by their case-folded name."""
+        self._members = MemberTable()
         self._identities: dict[str, str] = {}
         """Map from each value of the identity tag (`SerfOptions.identity_tag`) to the name of the member that has this value."""
         self._clusters: dict[str, str] = {}
@@ -325,8 +281,12 @@ class Serf:
 
     # --- Interface for the agent ---
 
-    def members(self) -> list[Member]:
-        return [member.export() for member in self._members.values()]
+    def members(self, role: str | None = None) -> list[Member]:
+        """Return all members, or those with this value of the tag `role`."""
+        return self._members.list_all(role)
+
+    def count_with_status(self, status: MemberStatus) -> int:
+        return self._members.counts[status]
 
     def member(self, name: str) -> Member | None:
         member = self._members.get(name)
@@ -334,7 +294,7 @@ class Serf:
 
     def find_members(self, name: str) -> list[Member]:
         """Return the members that have this name, in any letter case."""
-        return [member.export() for member in self._spellings.get(fold(name), ())]
+        return self._members.find_spellings(name)
 
     def local_member(self) -> Member:
         return self._members[self._options.name].export()
@@ -356,18 +316,17 @@ class Serf:
 
     def stats(self) -> dict[str, str]:
         """Return the statistics that `consul info` shows."""
-        statuses = [member.status for member in self._members.values()]
         return {
             "coordinate_resets": str(self._vivaldi.resets),
             "encrypted": str(self._protection.keyring is not None).lower(),
             "event_queue": str(len(self._event_queue)),
             "event_time": str(self._user_events.clock.time),
-            "failed": str(statuses.count(MemberStatus.FAILED)),
+            "failed": str(self.count_with_status(MemberStatus.FAILED)),
             "health_score": str(self.swim.awareness.score),
             "intent_queue": str(len(self._intent_queue)),
-            "left": str(statuses.count(MemberStatus.LEFT)),
+            "left": str(self.count_with_status(MemberStatus.LEFT)),
             "member_time": str(self._clock.time),
-            "members": str(len(statuses)),
+            "members": str(len(self._members)),
             "query_queue": str(len(self._query_queue)),
             "query_time": str(self._queries.ring.clock.time),
             **({"probes_without_udp": str(count)} if (count := self.swim.probes_without_udp) else {}),
@@ -462,7 +421,7 @@ class Serf:
         local_member = self._members[self._options.name]
         if local_member.status is not MemberStatus.ALIVE:
             return
-        local_member.status = MemberStatus.LEAVING
+        self._members.set_status(local_member, MemberStatus.LEAVING)
         intent = LeaveIntent(self._clock.tick(), local_member.name)
         local_member.status_ltime = intent.l_time
         if not self.swim.members.has_live_peers():
@@ -490,21 +449,19 @@ class Serf:
         self._pruned.pop(node.name, None)
         member = self._members.get(node.name)
         if member is None:
-            member = _MemberState(node.name, node.address, {}, node.vsn, MemberStatus.ALIVE)
-            self._members[node.name] = member
-            self._spellings.setdefault(fold(node.name), []).append(member)
-            member.status = self._apply_recent_intent(member)
+            member = self._members.add(node)
+            self._members.set_status(member, self._apply_recent_intent(member))
         else:
-            member.status = MemberStatus.ALIVE
+            self._members.set_status(member, MemberStatus.ALIVE)
         self._update_member(member, node)
         self._emit(MemberJoined(member.export()))
         self._update_cluster(member, now)
 
-    def _update_member(self, member: _MemberState, node: Node) -> None:
+    def _update_member(self, member: MemberState, node: Node) -> None:
         old_address = member.address
         old_identity = member.tags.get(self._options.identity_tag)
         self._forget_identity(member)
-        member.update(node)
+        self._members.set_node(member, node)
         identity = member.tags.get(self._options.identity_tag)
         if identity:
             self._identities[identity] = member.name
@@ -515,12 +472,12 @@ class Serf:
         identity = _read_tag(meta, self._options.identity_tag)
         return bool(identity) and identity == _read_tag(other, self._options.identity_tag)
 
-    def _forget_identity(self, member: _MemberState) -> None:
+    def _forget_identity(self, member: MemberState) -> None:
         identity = member.tags.get(self._options.identity_tag, "")
         if self._identities.get(identity) == member.name:
             del self._identities[identity]
 
-    def _apply_recent_intent(self, member: _MemberState) -> MemberStatus:
+    def _apply_recent_intent(self, member: MemberState) -> MemberStatus:
         intent = self._recent_intents.pop(member.name, None)
         if intent is None:
             return MemberStatus.ALIVE
@@ -538,8 +495,8 @@ class Serf:
             self._change_status(member, MemberStatus.FAILED, MemberFailed)
         self._update_cluster(member, now)
 
-    def _change_status(self, member: _MemberState, status: MemberStatus, event: type[MemberLeft] | type[MemberFailed]) -> None:
-        member.status = status
+    def _change_status(self, member: MemberState, status: MemberStatus, event: type[MemberLeft] | type[MemberFailed]) -> None:
+        self._members.set_status(member, status)
         self._emit(event(member.export()))
 
     def on_node_updated(self, node: Node, now: float) -> None:
@@ -595,7 +552,7 @@ class Serf:
         known = self._members.get(node.name)
         tags = known.tags if known is not None and known.meta == node.meta else decode_tags(node.meta)
         status = MemberStatus.LEFT if node.state == NodeState.LEFT else MemberStatus.NONE
-        return _create_member(node.name, (format_ip(node.addr), node.port), tags, status, node.vsn)
+        return create_member(node.name, (format_ip(node.addr), node.port), tags, status, node.vsn)
 
     def _find_twin(self, newcomer: Member, now: float) -> Member | None:
         """Return the other live member whose identity tag has the same value as that of `newcomer`, or None.
@@ -609,7 +566,7 @@ class Serf:
         is_gone = twin.status in (MemberStatus.LEFT, MemberStatus.FAILED)
         if is_gone and now - twin.left_at > self._options.timing.refutation_time:
             return None
-        return _create_member(twin.name, twin.address, twin.tags, MemberStatus.ALIVE, twin.vsn)
+        return create_member(twin.name, twin.address, twin.tags, MemberStatus.ALIVE, twin.vsn)
 
     def ack_payload(self) -> bytes:
         if self._ack_payload is None:
@@ -626,7 +583,7 @@ class Serf:
         """Return the cluster of this node, or an empty text if it is in none."""
         return self._clusters.get(self._options.name) or next(iter(self._clusters.values()), "")
 
-    def _update_cluster(self, changed: _MemberState, now: float) -> None:
+    def _update_cluster(self, changed: MemberState, now: float) -> None:
         """Update the cluster of this node, and its `MEMBER_OF_TAG`, after a member has changed."""
         is_valid = 0 < len(changed.tags.get(CLUSTER_TAG, "").encode()) <= MAX_CLUSTER_BYTES
         if is_valid and changed.status in (MemberStatus.ALIVE, MemberStatus.LEAVING):
@@ -741,7 +698,7 @@ class Serf:
             return False
         member.status_ltime = intent.l_time
         if member.status is MemberStatus.ALIVE:
-            member.status = MemberStatus.LEAVING
+            self._members.set_status(member, MemberStatus.LEAVING)
             if intent.prune:
                 # Gossip may miss the member. If it lives, it must refute this before it is removed.
                 self.send(serf_messages.encode(intent), member.address, member.name)
@@ -751,7 +708,7 @@ class Serf:
             self._prune(member, now)
         return True
 
-    def _prune(self, member: _MemberState, now: float) -> None:
+    def _prune(self, member: MemberState, now: float) -> None:
         """Remove a member from the member list. If it is still leaving, first give it time to finish its leave."""
         if member.status is MemberStatus.LEAVING:
             delay = _BROADCAST_TIMEOUT + self._options.leave_propagate_delay
@@ -759,7 +716,7 @@ class Serf:
         else:
             self._erase_unless_alive(member, now)
 
-    def _erase_unless_alive(self, member: _MemberState, now: float) -> None:
+    def _erase_unless_alive(self, member: MemberState, now: float) -> None:
         """Remove a member, unless it has refuted its leave."""
         if member.status is not MemberStatus.ALIVE and self._members.get(member.name) is member:
             self._erase(member)
@@ -776,7 +733,7 @@ class Serf:
             return False
         member.status_ltime = intent.l_time
         if member.status is MemberStatus.LEAVING:
-            member.status = MemberStatus.ALIVE
+            self._members.set_status(member, MemberStatus.ALIVE)
         return True
 
     def _store_recent_intent(self, name: str, status: MemberStatus, time: int, now: float) -> bool:
@@ -813,17 +770,13 @@ class Serf:
         Members that are still leaving are omitted. The receiver would take their status times for the times of join intents, and
         would then ignore their leave intents as outdated.
         """
-        names = {node.name for node in nodes}
-        left = self._select_left_members()
-        members = [
-            member
-            for member in self._members.values()
-            if member.name in left or (member.name in names and member.status is not MemberStatus.LEAVING)
-        ]
+        names = {node.name: None for node in nodes} | self._select_left_members()
+        leaving, left = MemberStatus.LEAVING, MemberStatus.LEFT
+        members = [member for member in map(self._members.get, names) if member is not None and member.status is not leaving]
         push_pull_state = SerfState(
             l_time=self._clock.time,
             status_l_times={member.name: member.status_ltime for member in members},
-            left_members=[member.name for member in members if member.status is MemberStatus.LEFT],
+            left_members=[member.name for member in members if member.status is left],
             event_l_time=self._user_events.clock.time,
             events=self._arrange_recent_events(),
             query_l_time=self._queries.ring.clock.time,
@@ -831,12 +784,14 @@ class Serf:
         )
         return serf_messages.encode(push_pull_state)
 
-    def _select_left_members(self) -> set[str]:
+    def _select_left_members(self) -> dict[str, None]:
         """Return the names of the members that have left most recently, as many as fit into a push/pull."""
+        if not self.count_with_status(MemberStatus.LEFT):
+            return {}
         left = [member for member in self._members.values() if member.status is MemberStatus.LEFT]
         left.sort(key=lambda member: -member.left_at)
         totals = accumulate(2 * len(member.name.encode()) + _ITEM_BYTES for member in left)
-        return {member.name for member, total in zip(left, totals, strict=True) if total <= _STATE_LEFT_BYTES}
+        return {member.name: None for member, total in zip(left, totals, strict=True) if total <= _STATE_LEFT_BYTES}
 
     def _arrange_recent_events(self) -> list[EventsAt | None]:
         """Return the recent user events in the slots of Serf's ring buffer. A slot has those of its latest time."""
@@ -936,7 +891,7 @@ class Serf:
         return [member.export() for member in self._rng.sample(candidates, min(count, len(candidates)))]
 
     def alive_count(self) -> int:
-        return sum(member.status is MemberStatus.ALIVE for member in self._members.values())
+        return self._members.counts[MemberStatus.ALIVE]
 
     def send(self, message: bytes, destination: Address, name: str) -> None:
         self.swim.send_user_message(message, destination, name)
@@ -950,7 +905,7 @@ class Serf:
 
     # --- Removing and reconnecting failed members ---
 
-    def _find_lifetime(self, member: _MemberState) -> float:
+    def _find_lifetime(self, member: MemberState) -> float:
         """Return the seconds for which a member is kept after it has failed or left."""
         if member.status is not MemberStatus.FAILED:
             return self._options.tombstone_timeout if member.status is MemberStatus.LEFT else math.inf
@@ -989,12 +944,9 @@ class Serf:
                     intent = LeaveIntent(member.status_ltime + 1, member.name)
                     self.send(serf_messages.encode(intent), member.address, member.name)
 
-    def _erase(self, member: _MemberState) -> None:
+    def _erase(self, member: MemberState) -> None:
         if self._members.get(member.name) is member:
-            del self._members[member.name]
-            self._spellings[fold(member.name)].remove(member)
-            if not self._spellings[fold(member.name)]:
-                del self._spellings[fold(member.name)]
+            self._members.remove(member)
             self._forget_identity(member)
             self._clusters.pop(member.name, None)
             self._vivaldi.forget(member.name)

@@ -93,8 +93,13 @@ StreamMessage = PushPull | UserMessage | Ping | Ack | ErrorResponse
 
 
 def encode_push_pull(push_pull: PushPull) -> bytes:
-    header = PushPullHeader(nodes=len(push_pull.nodes), user_state_len=len(push_pull.user_state), join=push_pull.join)
-    return b"".join((bytes((Kind.PUSH_PULL,)), pack(header), *map(pack, push_pull.nodes), push_pull.user_state))
+    return join_push_pull(list(map(pack, push_pull.nodes)), push_pull.user_state, join=push_pull.join)
+
+
+def join_push_pull(records: list[bytes], user_state: bytes, *, join: bool) -> bytes:
+    """Return a push/pull whose records are already encoded."""
+    header = PushPullHeader(nodes=len(records), user_state_len=len(user_state), join=join)
+    return b"".join((bytes((Kind.PUSH_PULL,)), pack(header), *records, user_state))
 
 
 def encode_error(text: str) -> bytes:

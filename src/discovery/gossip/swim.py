@@ -87,6 +87,7 @@ from .streams import (
     UserMessage,
     encode_error,
     encode_push_pull,
+    join_push_pull,
 )
 from .suspicion import (
     Awareness,
@@ -1123,7 +1124,7 @@ class Swim:
         return self._encode_state(self.members.select_for_push_pull(recent, _MIN_PUSH_PULL_NODES), join=False)
 
     def _encode_state(self, nodes: list[Node], *, join: bool) -> bytes:
-        return encode_push_pull(PushPull(join, [node.to_record() for node in nodes], self._delegate.local_state(nodes)))
+        return join_push_pull([node.encode_record() for node in nodes], self._delegate.local_state(nodes), join=join)
 
     def _respond(self, source: Address, message: StreamMessage, now: float) -> bytes:
         if isinstance(message, PushPull):
@@ -1219,6 +1220,9 @@ class Swim:
 
     def _merge_record(self, record: NodeRecord, now: float) -> None:
         if record.state == NodeState.ALIVE:
+            # Most records repeat what this node knows.
+            if (node := self.members.get(record.name)) is not None and node.to_record() == record:
+                return
             alive = Alive(record.incarnation, record.name, record.addr, record.port, record.meta, record.vsn)
             self._handle_alive(alive, now)
         elif record.state == NodeState.LEFT:

@@ -423,8 +423,12 @@ class GossipPool:
         assert self._core is not None, "the pool is not started"
         return self._core
 
-    def members(self) -> list[Member]:
-        return self._require_core().members()
+    def members(self, role: str | None = None) -> list[Member]:
+        """Return all members, or those with this value of the tag `role`."""
+        return self._require_core().members(role)
+
+    def count_with_status(self, status: MemberStatus) -> int:
+        return self._require_core().count_with_status(status)
 
     def member(self, name: str) -> Member | None:
         return self._require_core().member(name)

@@ -18,6 +18,9 @@ LEFT = 3
 FAILED = 4
 STATUS_NAMES: Final = {ALIVE: "alive", LEAVING: "leaving", LEFT: "left", FAILED: "failed"}
 
+SERVER_ROLE: Final = "consul"
+"""Value of the gossip tag `role` on servers."""
+
 CONNECT_CA_TAG: Final = "ca"
 """Gossip tag of all our servers. Agents recognize Consul's servers by its absence."""
 
@@ -176,7 +179,7 @@ def is_read_replica(tags: Mapping[str, str]) -> bool:
 def parse_server(member: Member) -> ServerMember | None:
     """Return the server that a member describes, or None for clients and for invalid tags."""
     tags = member.tags
-    if tags.get("role") != "consul":
+    if tags.get("role") != SERVER_ROLE:
         return None
     try:
         port = int(tags["port"])

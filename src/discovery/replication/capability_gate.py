@@ -11,7 +11,7 @@ from discovery.tasks import runtime
 _DISPOSABLE_VALID_SECONDS: Final = 1.0
 """Time for which a successful check of a disposable capability, one whose data older servers may drop, is cached.
 
-Each check reads all gossip members, and there may be thousands.
+Each check parses the tags of all servers, and every agent makes such requests.
 """
 
 

@@ -50,9 +50,9 @@ The first failures are not logged, because a server that is starting or stopping
 class KnownServers:
     """Gossip members that are accepted as real servers.
 
-    `members` returns the LAN pool. `on_confirmed` is called when a reply has confirmed that a member is a server. `ask` returns
-    what the server at an address announces about itself, or None if that server replies but refuses to say. It raises an
-    exception if there is no reply.
+    `claims` returns the members with the role of a server, and `find_members` those with a name in any letter case.
+    `on_confirmed` is called when a reply has confirmed that a member is a server. `ask` returns what the server at an address
+    announces about itself, or None if that server replies but refuses to say. It raises an exception if there is no reply.
     """
 
     def __init__(
@@ -61,7 +61,8 @@ class KnownServers:
         own_name: str,
         datacenter: str,
         *,
-        members: Callable[[], Iterable[Member]],
+        claims: Callable[[], Iterable[Member]],
+        find_members: Callable[[str], Iterable[Member]],
         configuration: Callable[[], Configuration],
         ask: Callable[[Address], Awaitable[OwnMember | None]],
         on_confirmed: Callable[[Member], None],
@@ -71,7 +72,8 @@ class KnownServers:
         self._own_id = own_id
         self._own_name = own_name
         self._datacenter = datacenter
-        self._members = members
+        self._claims = claims
+        self._find_members = find_members
         self._configuration = configuration
         self._ask = ask
         self._on_confirmed = on_confirmed
@@ -101,9 +103,9 @@ class KnownServers:
 
     def list_all(self) -> list[ServerMember]:
         """Return the accepted servers whose names gossip lists, with any status. No two have the same id or name."""
-        members = {member.name: member for member in self._members()}
+        members = {each.name: each for server in self._accepted.values() for each in self._find_members(server.name)}
         self._accepted = {server.id: server for server in self._accepted.values() if server.name in members}
-        claims = [claim for claim in map(self._parse, members.values()) if claim is not None]
+        claims = [claim for claim in map(self._parse, self._claims()) if claim is not None]
         servers = {claim.name: claim for claim in claims if self._accept(claim)}
         for server in self._accepted.values():
             if server.name not in servers and self._configuration().get(server.id) is not None:
@@ -160,7 +162,7 @@ class KnownServers:
         self._end_calls(claim.name)
         self._accepted[claim.id] = claim
         self._joining.add(claim.id)
-        for member in [each for each in self._members() if each.name == claim.name]:
+        for member in [each for each in self._find_members(claim.name) if each.name == claim.name]:
             self._on_confirmed(member)
 
     async def _find_doubt(self, claim: ServerMember) -> str:

@@ -79,7 +79,7 @@ class NetworkWatch:
         for voter in self._list_other_voters():
             # The host comes from Raft, because gossip may have forgotten the voter or list an impostor.
             host = get_host(self.address_of(voter))
-            member = next((each for each in self.gossip.members() if each.address == host and id_of(each) == voter), None)
+            member = next((each for each in self.gossip.servers() if each.address == host and id_of(each) == voter), None)
             for _ in range(_GOSSIP_PINGS):
                 self.gossip.ping(host, member.port if member else None, partial(on_ack, voter))
 

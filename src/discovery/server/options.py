@@ -81,6 +81,8 @@ class Gossip(msgspec.Struct, frozen=True):
 
     members: Callable[[], Iterable[Member]]
     """Returns the members of the LAN pool."""
+    servers: Callable[[], Iterable[Member]]
+    """Returns those that claim to be servers. Periodic work must not read all members, of which there may be thousands."""
     find_members: Callable[[str], Iterable[Member]]
     """Returns the members of the LAN pool that have a name, in any letter case."""
     fire: Callable[[str, bytes], None]

@@ -30,6 +30,7 @@ from discovery.gossip.events import (
     MemberLeft,
     MemberMoved,
     MemberReaped,
+    MemberStatus,
     MemberUpdated,
     NameConflict,
     UserEvent,
@@ -39,7 +40,7 @@ from discovery.membership.pool import GossipPool
 from discovery.model.feature import Schema
 from discovery.model.records import Coordinate
 from discovery.model.rpc.requests import KeyringRequest, KeyringResponse
-from discovery.model.server_members import ALIVE, CLUSTER_TAG, FAILED, has_unsupported_release, parse_server
+from discovery.model.server_members import ALIVE, CLUSTER_TAG, FAILED, SERVER_ROLE, has_unsupported_release, parse_server
 from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -377,6 +378,10 @@ class GossipPools:
         """Return the members of the LAN pool, including this agent. Empty before the pool has started."""
         return self.lan.members() if self.lan in self._started else ()
 
+    def servers(self) -> Sequence[Member]:
+        """Return the members of the LAN pool that claim to be servers. Unlike `members`, this is cheap in a large pool."""
+        return self.lan.members(SERVER_ROLE) if self.lan in self._started else ()
+
     def find_members(self, name: str) -> Sequence[Member]:
         """Return the members of the LAN pool that have this name, in any letter case."""
         return self.lan.find_members(name) if self.lan in self._started else ()
@@ -387,14 +392,18 @@ class GossipPools:
 
     def cluster_size(self) -> int:
         """Return the number of agents in the LAN pool that are alive."""
-        return sum(1 for member in self.members() if member.status == ALIVE)
+        return self.lan.count_with_status(MemberStatus.ALIVE) if self.lan in self._started else 0
 
     def count_alive(self, *, servers: bool) -> int:
         """Return how many servers, or how many clients, of the LAN pool are alive."""
-        return sum(1 for member in self.members() if member.status == ALIVE and (parse_server(member) is not None) is servers)
+        count = self._count_servers(ALIVE)
+        return count if servers else self.cluster_size() - count
 
     def count_failed_clients(self) -> int:
-        return sum(member.status == FAILED and parse_server(member) is None for member in self.members())
+        return self.lan.count_with_status(MemberStatus.FAILED) - self._count_servers(FAILED) if self.lan in self._started else 0
+
+    def _count_servers(self, status: int) -> int:
+        return sum(member.status == status and parse_server(member) is not None for member in self.servers())
 
     def rejected_peers(self) -> Mapping[str, str]:
         """Return the reasons why the LAN pool has recently rejected messages. The key is the sender's IP address."""

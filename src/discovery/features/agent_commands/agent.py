@@ -67,7 +67,7 @@ class CommandReceiver:
 
     def _has_capable_servers(self) -> bool:
         """Return whether any server may know commands. The servers decide about the others, whose tags may be invented."""
-        servers = [server for server in find_servers(self._agent.gossip.members(), self._datacenter) if server.status == ALIVE]
+        servers = [server for server in find_servers(self._agent.gossip.servers(), self._datacenter) if server.status == ALIVE]
         return any(AGENT_COMMANDS.name in server.capabilities for server in servers)
 
     async def _receive(self, refused_index: int) -> int:

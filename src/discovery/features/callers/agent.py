@@ -230,7 +230,7 @@ class Reporter:
         if self._collector is not None:
             return True
         servers = [
-            (each, server) for each in self._agent.gossip.members() if (server := parse_server(each)) and each.status == ALIVE
+            (each, server) for each in self._agent.gossip.servers() if (server := parse_server(each)) and each.status == ALIVE
         ]
         return any(r.TAG in each.tags for each, _ in servers) and all(FEATURE.name in each.capabilities for _, each in servers)
 

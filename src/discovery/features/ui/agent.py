@@ -29,7 +29,7 @@ async def _request_recording(agent: AgentContext) -> None:
     backoff = Backoff(first_seconds=_FIRST_PAUSE_SECONDS, max_seconds=60.0)
     while True:
         await asyncio.sleep(backoff.advance())
-        servers = [each for each in find_servers(agent.gossip.members(), agent.options.datacenter) if each.status == ALIVE]
+        servers = [each for each in find_servers(agent.gossip.servers(), agent.options.datacenter) if each.status == ALIVE]
         if any(UI.name in server.capabilities for server in servers):
             try:
                 await agent.mode.call_unmetered(INTERNAL_START_RECORDING, StartRecordingRequest())

@@ -297,7 +297,7 @@ class Dispatcher:
     ) -> WatchedReply[Reply]:
         """Execute a request in the Raft group of this dispatcher. Raises what `call_watched` does, and `Moved`."""
         if capability := self._store.schema.capability_of.get(method):
-            # A read leaves no data behind. The exact check reads all gossip members, which is too slow for a read of every agent.
+            # A read leaves no data behind. The exact check parses the servers' tags, which is too slow for each read.
             self._replica.hooks.require_capability(capability if method.write else capability._replace(disposable=True))
         if method not in self.endpoints:
             await self._load_method(method)

@@ -122,7 +122,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
             agent.delegate,
             list_servers=lambda: [
                 server.rpc_address
-                for server in find_servers(agent.gossip.members(), options.datacenter)
+                for server in find_servers(agent.gossip.servers(), options.datacenter)
                 if server.status == ALIVE
             ],
             token=lambda: agent.tokens.agent or agent.tokens.default,
