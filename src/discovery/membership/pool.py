@@ -39,9 +39,10 @@ from discovery.gossip.timing import LAN, Timing
 from discovery.gossip.vivaldi import Coordinate as GossipCoordinate
 from discovery.model.records import Coordinate
 from discovery.model.server_members import CLUSTER_TAG
-from discovery.tasks import BackgroundTasks, Guard, OrderedSet, runtime
+from discovery.tasks import BackgroundTasks, Guard, OrderedSet, keep_running, runtime
 from discovery.tasks.ticks import find_next_tick
 from discovery.telemetry import Metrics, fields
+from discovery.transport.accepting import accept_connections, attach
 
 from .allowed_networks import AllowedNetworks
 from .snapshot_file import SnapshotFile
@@ -179,7 +180,7 @@ class GossipPool:
         self.describe_problem: Callable[[], str] = lambda: ""
         self._core: Serf | None = None
         self._udp_socket: UdpSocket | None = None
-        self._server: asyncio.Server | None = None
+        self._listening: socket.socket | None = None
         self._connections: OrderedSet[InboundConnection] = OrderedSet()
         self._tasks = BackgroundTasks()
         self._stream_quota = ClientQuota(_MAX_STREAMS, _MAX_STREAMS_PER_HOST)
@@ -212,12 +213,13 @@ class GossipPool:
         try:
             core = self._core = self._create_core(address)
             self._restore(core)
-            loop = asyncio.get_running_loop()
-            self._server = await loop.create_server(self._accept, sock=tcp)
         except BaseException:
             udp.close()
             tcp.close()
             raise
+        loop = asyncio.get_running_loop()
+        self._listening = tcp
+        self._tasks.spawn(keep_running(accept_connections, tcp, self._admit))
         if flush_keys is not None:
             core.after_keys_stored = lambda respond: self._tasks.spawn(self._respond_when_stored(flush_keys, respond))
         loop.add_reader(udp.fileno(), self._on_readable)
@@ -280,12 +282,12 @@ class GossipPool:
         if self._udp_socket is not None:
             loop.remove_reader(self._udp_socket.fileno())
             self._udp_socket.close()
-        if self._server is not None:
-            self._server.close()
+        if self._listening is not None:
+            self._listening.close()
         for connection in list(self._connections):
             connection.abort()
         snapshot = self._snapshot
-        self._udp_socket = self._server = self._snapshot = None
+        self._udp_socket = self._listening = self._snapshot = None
         if snapshot is not None and self._core is not None:
             snapshot.flush(self._core.clocks())
             await snapshot.close()
@@ -597,6 +599,9 @@ class GossipPool:
         self._process_output()
 
     # --- Event loop ---
+
+    def _admit(self, sock: socket.socket, _address: Address) -> None:
+        self._tasks.spawn(attach(self._accept, sock), expected=(OSError,))
 
     def _accept(self) -> InboundConnection:
         timeout = self._options.timing.tcp_timeout

@@ -30,7 +30,7 @@ _limited_log = RateLimitedLog(log)
 _MAX_DATAGRAM_BYTES: Final = 65_536
 _RECEIVE_BUFFER_BYTES: Final = 2 << 20
 _MIN_RECEIVE_BUFFER_BYTES: Final = 64 << 10
-_BACKLOG: Final = 128
+_BACKLOG: Final = 1024
 _MAX_BUFFERED_BYTES: Final = 64 << 20
 """Maximum total size of the received data of all accepted streams."""
 _BIND_ATTEMPTS: Final = 20

@@ -26,7 +26,6 @@ the address of a peer only by accepting its connection, so C would wait behind t
 """
 
 import asyncio
-import itertools
 import logging
 import socket
 import ssl
@@ -36,11 +35,11 @@ from functools import partial
 from typing import Final
 
 from discovery.base.identifiers import is_ipv6_wildcard, join_host_port, remove_mapped_prefix
-from discovery.tasks import BackgroundTasks, OrderedSet, cancel_task, client_address, get_scheduler, keep_running, start_task
+from discovery.tasks import BackgroundTasks, OrderedSet, cancel_task, client_address, get_scheduler, keep_running
 from discovery.tasks.socket_state import is_closed_by_peer
-from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
+from .accepting import accept_connections, attach
 from .connection import Connection
 from .connection_types import CHILD_PROCESS, RAFT, TLS, TLS_INSECURE, UNSUPPORTED
 from .dialer import DIAL_TIMEOUT_SECONDS, configure_socket
@@ -50,8 +49,6 @@ from .tls_handshake import HandshakeRefused, TlsFailure, accept_tls
 log = logging.getLogger(__name__)
 
 _BACKLOG: Final = 4096
-_ACCEPTED_AT_ONCE: Final = 64
-"""Maximum number of connections that one event loop iteration accepts."""
 HANDSHAKES_AT_ONCE: Final = 4
 """Maximum number of handshakes that wait for the `WorkScheduler` at the same time.
 
@@ -75,7 +72,6 @@ With a longer wait, each handshake would start just before its agent times out, 
 """
 _NEW_CONNECTIONS: Final = "new connections"
 """Name under which the `WorkScheduler` counts all queued handshakes together as one client."""
-_RETRY_SECONDS: Final = 0.1
 """Pause after a failure to accept, which usually means that the process has too many open files."""
 _LOGGED_AT_ONCE: Final = 5
 """Maximum number of refused connections that are logged in a burst. It is more than 1 because their reasons may differ."""
@@ -173,7 +169,7 @@ class Listener:
         self._socket = socket.create_server((host, port), family=family, backlog=_BACKLOG, dualstack_ipv6=is_ipv6_wildcard(host))
         self._socket.setblocking(False)
         bound: tuple[str, int] = self._socket.getsockname()[:2]
-        self._tasks.spawn(keep_running(self._accept_connections, self._socket))
+        self._tasks.spawn(keep_running(accept_connections, self._socket, self._admit))
         return bound
 
     def has_clients(self) -> bool:
@@ -193,21 +189,6 @@ class Listener:
         for connection in connections:
             connection.transport.abort()
         await asyncio.gather(*(connection.closed.wait() for connection in connections))
-
-    async def _accept_connections(self, listening: socket.socket) -> None:
-        for count in itertools.count(1):
-            if count % _ACCEPTED_AT_ONCE == 0:
-                await asyncio.sleep(0)
-            try:
-                sock, address = await _accept(listening)
-            except OSError as error:
-                log.warning(
-                    "cannot accept connections, will retry; check the limit for open files",
-                    extra=fields(error=error, retry_seconds=_RETRY_SECONDS),
-                )
-                await asyncio.sleep(_RETRY_SECONDS)
-                continue
-            self._admit(sock, address)
 
     def take_over(self, sock: socket.socket) -> None:
         """Start to serve a connection that the server's main process has passed to this child process."""
@@ -346,7 +327,7 @@ class Listener:
             if received[0] == TLS_INSECURE and self._accept_uncertified is not None:
                 self._check_type(TLS_INSECURE)
                 uncertified = self._tls.incoming_uncertified if self._tls else None
-                return await _attach(self._accept_uncertified, sock, uncertified or self._get_tls_context())
+                return await attach(self._accept_uncertified, sock, uncertified or self._get_tls_context())
             create = None if received[0] == TLS else self._select_protocol(received[0], None)
             context = self._get_tls_context() if create is None else None
         except BaseException:
@@ -355,7 +336,7 @@ class Listener:
         if context is not None:
             return await self._complete_tls_handshake(sock, client, context)
         assert create is not None
-        return await _attach(create, sock)
+        return await attach(create, sock)
 
     def _pass_to_child(self, sock: socket.socket, client: str, number: bytes) -> None:
         """Pass a connection to the child process with this number.
@@ -454,17 +435,6 @@ class _TlsTypeReader(Connection):
             self.connection.set_exception(exc or ConnectionResetError("closed before the type byte inside TLS"))
 
 
-async def _accept(listening: socket.socket) -> tuple[socket.socket, tuple[str, int]]:
-    """Accept the next connection, without waiting if one is pending. Raises `OSError`.
-
-    uvloop's `sock_accept` alone would always wait for the next event loop iteration.
-    """
-    try:
-        return listening.accept()
-    except BlockingIOError:
-        return await asyncio.get_running_loop().sock_accept(listening)
-
-
 async def _wait_until_readable(sock: socket.socket) -> None:
     loop = asyncio.get_running_loop()
     readable = asyncio.Event()
@@ -474,26 +444,3 @@ async def _wait_until_readable(sock: socket.socket) -> None:
         await readable.wait()
     finally:
         loop.remove_reader(descriptor)
-
-
-async def _attach(create: CreateConnection, sock: socket.socket, context: ssl.SSLContext | None = None) -> Connection:
-    """Create the protocol and the transport of a socket, and return the protocol.
-
-    If the caller is cancelled, the creation still runs to its end, and the transport is then aborted. A uvloop transport whose
-    creation is interrupted would never call `connection_lost`, so the connection's timers and buffers would leak.
-    """
-    # With TLS, uvloop returns its own protocol instead of this one.
-    connection = create()
-    loop = asyncio.get_running_loop()
-    attaching = start_task(loop.connect_accepted_socket(lambda: connection, sock, ssl=context), expected=(OSError,))
-    try:
-        await asyncio.shield(attaching)
-    except asyncio.CancelledError:
-        attaching.add_done_callback(_abort)
-        raise
-    return connection
-
-
-def _abort(attaching: asyncio.Future[tuple[asyncio.Transport, Connection]]) -> None:
-    if not attaching.cancelled() and attaching.exception() is None:
-        attaching.result()[0].abort()
