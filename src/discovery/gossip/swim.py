@@ -121,6 +121,12 @@ _MAX_CONCURRENT_PROBES: Final = 8
 _CUT_OFF_PROBE_INTERVALS: Final = 3
 _MIN_PUSH_PULL_NODES: Final = 10
 """Minimum number of nodes whose state a periodic push/pull contains. If the cluster has fewer nodes, it contains them all."""
+_SHARING_NODES: Final = 1000
+_SHARING_SECONDS: Final = 1.0
+"""Time for which joins share one response, from `_SHARING_NODES` nodes on. After an outage, thousands of agents join at once.
+
+News needs longer than this to spread through such a pool, so the response is no older than that of another member may be.
+"""
 _RECENT_PUSH_PULLS: Final = 2
 """Number of push/pull intervals for which a change counts as recent. All recent changes are part of every push/pull."""
 _SUSPICION_BASE_NODES: Final = 100
@@ -386,12 +392,14 @@ class Swim:
         self._warned_at: dict[str, float] = {}
         self._seq_no = rng.randrange(1 << 16)
         self._probes: dict[int, _Probe] = {}
+        self._suspicions: dict[Node, Suspicion] = {}
         self._next_probe: Timer | None = None
         self._fast_probing_until = now
         self._relayed_pings: dict[int, Callable[[float], None]] = {}
         self._direct_pings: BoundedMap[int, Callable[[], None]] = BoundedMap(_MAX_DIRECT_PINGS)
         self._acked_at = -math.inf
         self._heard_at = now
+        self._join_response = b""
         self._return_join: OutboundStream | None = None
         """Latest join to the unknown sender of a short push/pull."""
         self._moving: set[str] = set()
@@ -426,10 +434,9 @@ class Swim:
         self.awareness.add(1)
         self._timers.postpone(seconds, now)
         self._heard_at = min(now, self._heard_at + seconds)
-        for node in self.members:
-            if node.suspicion is not None:
-                node.suspicion.postpone(seconds, now)
-                self._schedule_suspicion_timeout(node, node.suspicion, now)
+        for node, suspicion in self._suspicions.items():
+            suspicion.postpone(seconds, now)
+            self._schedule_suspicion_timeout(node, suspicion, now)
 
     def take_packets(self) -> list[Packet]:
         packets = self._packets
@@ -1028,7 +1035,7 @@ class Swim:
         self._broadcast(node.name, suspect, now)
         count = len(self.members)
         shortest = suspicion_timeout(self._timing.suspicion_mult, count, self._timing.probe_interval)
-        node.suspicion = Suspicion(
+        node.suspicion = self._suspicions[node] = Suspicion(
             suspect.from_,
             expected_confirmations(self._timing.suspicion_mult, count),
             shortest,
@@ -1050,6 +1057,7 @@ class Swim:
         if node.suspicion_timer is not None:
             node.suspicion_timer.cancel()
         node.suspicion = node.suspicion_timer = None
+        self._suspicions.pop(node, None)
 
     def _receive_dead(self, dead: Dead, now: float) -> None:
         """Process a dead message of another node. If it is accepted, also send it to the node that it is about."""
@@ -1119,6 +1127,17 @@ class Swim:
     def _encode_full_state(self) -> bytes:
         return self._encode_state(list(self.members), join=True)
 
+    def _share_full_state(self, now: float) -> bytes:
+        def forget(_now: float) -> None:
+            self._join_response = b""
+
+        if len(self.members) < _SHARING_NODES:
+            return self._encode_full_state()
+        if not self._join_response:
+            self._join_response = self._encode_full_state()
+            self._timers.call_later(_SHARING_SECONDS, forget, now)
+        return self._join_response
+
     def _encode_recent_state(self, now: float) -> bytes:
         recent = now - _RECENT_PUSH_PULLS * self._timing.push_pull_interval
         return self._encode_state(self.members.select_for_push_pull(recent, _MIN_PUSH_PULL_NODES), join=False)
@@ -1134,7 +1153,7 @@ class Swim:
                 return self._protection.encode_stream(encode_error(reason))
             if message.is_short:
                 return self._protection.encode_stream(self._respond_with_records(source, message, now))
-            response = self._encode_full_state() if message.join else self._encode_recent_state(now)
+            response = self._share_full_state(now) if message.join else self._encode_recent_state(now)
             self._merge_request(source, message, now)
             return self._protection.encode_stream(response)
         if isinstance(message, Ping) and message.node in ("", self.local_node.name):
