@@ -44,6 +44,7 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from discovery.acl.identity import is_lasting_refusal
+from discovery.base.backoff import Backoff
 from discovery.base.errors import DiscoveryError, NoLeader
 from discovery.config.options import History
 from discovery.features.history import records as r
@@ -68,6 +69,7 @@ MAX_CONFIRMATION_SECONDS: Final = 10.0
 _POLL_SECONDS: Final = 0.1
 _PAUSE_SECONDS: Final = 0.05
 """Pause between queries, so that changes are batched into one transaction."""
+_MAX_PAUSE_FACTOR: Final = 8
 _RETRY_SECONDS: Final = 5.0
 _NO_WAIT: Final = 1
 _ROW_BYTES: Final = 1024
@@ -91,6 +93,20 @@ class Source(Protocol):
 def read_clock() -> int:
     """Return the Unix time in microseconds."""
     return runtime.time_ns() // 1000
+
+
+class _Pacing:
+    """Pause that grows while changes keep coming, because a transaction costs far more than its rows."""
+
+    def __init__(self) -> None:
+        self._backoff = Backoff(first_seconds=_PAUSE_SECONDS, max_seconds=_MAX_PAUSE_FACTOR * _PAUSE_SECONDS)
+        self._resumed_at = runtime.monotonic()
+
+    async def pause(self, *, has_rows: bool) -> None:
+        if not has_rows or runtime.monotonic() - self._resumed_at > _PAUSE_SECONDS:
+            self._backoff.reset()
+        await asyncio.sleep(self._backoff.advance())
+        self._resumed_at = runtime.monotonic()
 
 
 class Followers:
@@ -148,6 +164,7 @@ class Followers:
         """
         is_resuming = True
         samples = OutputSamples()
+        pacing = _Pacing()
         while True:
             current_at = self.current_at
             # The position's time may advance only over a period in which the cluster had a leader, or which is a gap.
@@ -176,11 +193,12 @@ class Followers:
                 await self._submit(partial(self._writer.add_catalog, reply, progress, position), rows * _ROW_BYTES)
             position = progress.position
             is_resuming = is_resuming and reply.state is None
-            await asyncio.sleep(0 if reply.has_more else _PAUSE_SECONDS)
+            await (asyncio.sleep(0) if reply.has_more else pacing.pause(has_rows=rows > 0))
 
     async def follow_objects(self, position: Position | None) -> None:
         """Record the changes to config entries, intentions and ACLs after `position`."""
         is_resuming = True
+        pacing = _Pacing()
         while True:
             request = QueryOptions(
                 min_query_index=position.index if position else 0,
@@ -194,7 +212,7 @@ class Followers:
             await self._submit(partial(self._writer.add_objects, reply.rows, progress), len(reply.rows) * _ROW_BYTES)
             position = progress.position
             is_resuming = False
-            await asyncio.sleep(_PAUSE_SECONDS)
+            await pacing.pause(has_rows=bool(reply.rows))
 
     async def follow_keys(self, position: Position | None, parts: dict[str, Position], start_time: int) -> None:
         """Record key changes, and start or stop a loop for each part as keys move between Raft groups.
