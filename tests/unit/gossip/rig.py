@@ -27,8 +27,8 @@ NO_PROBES = replace(LAN, probe_interval=1e6, push_pull_interval=1e6)
 
 
 def address_of(name: str) -> Address:
-    """Return the address of a test node. Test nodes are named n2 to n99."""
-    return (f"10.0.0.{int(name[1:])}", 7946)
+    """Return the address of a test node. Test nodes are named n2, n3 and so on."""
+    return ("10.0.{}.{}".format(*divmod(int(name[1:]), 256)), 7946)
 
 
 def alive(name: str, incarnation: int = 1, tags: dict[str, str] | None = None, *, at: Address | None = None) -> Alive:

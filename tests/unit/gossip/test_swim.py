@@ -668,3 +668,22 @@ def test_timers_run_once_in_order() -> None:
     assert timers.next_deadline() == 13.0
     timers.run_due(13.0)
     assert ran == [(1.0, 2.5), (2.0, 2.5), (3.0, 13.0)]
+
+
+# --- Simultaneous joins ---
+
+
+@pytest.mark.parametrize(("size", "is_shared"), [(20, False), (1000, True)])
+def test_joins_share_a_response_only_in_a_large_pool_and_only_for_a_second(size: int, is_shared: bool) -> None:
+    def join(number: int) -> set[str]:
+        response = rig.push_pull(node_record(f"n{number}"), join=True)
+        assert isinstance(response, PushPull)
+        return {each.name for each in response.nodes}
+
+    rig = Rig(timing=replace(QUIET, probe_interval=1e6))
+    rig.push_pull(*(node_record(f"n{number}") for number in range(2, size + 1)))
+    first = join(2001)
+    assert len(first) == size
+    assert join(2002) == (first if is_shared else first | {"n2001"})
+    rig.run(1.0)
+    assert join(2003) == first | {"n2001", "n2002"}
