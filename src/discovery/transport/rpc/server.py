@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import DiscoveryError, OutcomeUnknown, RequestFailed, TooManyRequests, get_client_status, get_kind
-from discovery.model.rpc.methods import PEER_READS, Method
+from discovery.model.rpc.methods import PEER_READS, STATUS_PING, Method
 from discovery.tasks import (
     OrderedSet,
     ThreadPool,
@@ -270,7 +270,7 @@ class RpcServer:
             output.write(_encode_error(header, RequestFailed(refusal)))
             return False
         try:
-            has_time = get_scheduler().has_time()
+            has_time = get_scheduler().has_time() or (name == STATUS_PING and _is_network_test())
             if not has_time or len(message.body) > _SMALL_BUFFER_BYTES:
                 output.admit(Owner(address, endpoint), size, encode_rejection)
             if not has_time:
@@ -369,6 +369,12 @@ def _encode_error(header: msgpack_rpc.RequestHeader, error: Exception) -> bytes:
     return msgpack_rpc.encode_error_reply(
         header.seq, header.service_method, text, get_client_status(error), get_kind(error).value
     )
+
+
+def _is_network_test() -> bool:
+    """Return whether the current ping comes from a server, which would take a late reply for a fault of the network."""
+    connection = caller.get()
+    return isinstance(connection, _CallsConnection) and connection.is_from_server()
 
 
 async def _has_consul_form(translation: Translation, body: bytes) -> bool:

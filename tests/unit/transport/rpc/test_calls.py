@@ -3,6 +3,7 @@
 import asyncio
 import random
 from collections import defaultdict
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -697,3 +698,16 @@ async def test_client_with_the_largest_buffers_loses_a_connection() -> None:
     for connection in small:
         Backlog(connection, lambda: 300).count_streams(0)
     assert [connection.closing for connection in (large, *small)] == [False, True, False, False]
+
+
+@pytest.mark.parametrize("is_server", [False, True])
+@pytest.mark.parametrize("method", [helpers.STATUS_PING, helpers.STATUS_LEADER])
+async def test_only_the_ping_of_a_server_skips_the_queue(monkeypatch: pytest.MonkeyPatch, method, is_server: bool) -> None:
+    async def dispatch(called, _request):
+        return called.reply_type()
+
+    scheduler = Mock(has_time=lambda: False, wait=AsyncMock())
+    monkeypatch.setattr("discovery.transport.rpc.server.get_scheduler", lambda: scheduler)
+    async with start_rpc_server(dispatch, is_server=lambda _: is_server) as address, open_pool() as pool:
+        await pool.call(address, method, v.Empty())
+    assert scheduler.wait.called != (is_server and method == helpers.STATUS_PING)
