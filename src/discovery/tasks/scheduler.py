@@ -39,6 +39,7 @@ The scheduler cannot interrupt running code. It only decides whether the next re
 import asyncio
 import heapq
 import itertools
+import math
 from collections import Counter, deque
 from collections.abc import Coroutine, Generator
 from operator import itemgetter
@@ -158,6 +159,8 @@ class WorkScheduler:
 
     def __init__(self) -> None:
         self.usage = Usage()
+        self.overloaded_at = -math.inf
+        """Latest time at which a request of a light account had waited for a period. A few heavy accounts cannot cause that."""
         self._waiting: dict[_Queue, deque[tuple[float, asyncio.Future[None]]]] = {}
         """Waiting tasks, each with the time of its arrival."""
         self._due: list[tuple[float, int, _Queue]] = []
@@ -211,7 +214,7 @@ class WorkScheduler:
         if self._is_resuming:
             self.charge_to(None)
         resumed: asyncio.Future[None] = loop.create_future()
-        now = runtime.monotonic()
+        now = arrived_at = runtime.monotonic()
         if (queue := (account, is_long)) in self._waiting:
             self._waiting[queue].append((now, resumed))
         else:
@@ -221,10 +224,13 @@ class WorkScheduler:
         while True:
             await resumed
             now = runtime.monotonic()
-            if self._is_within_limit(now, is_light=not is_long and self.usage.get(account, now) < _LIGHT_SECONDS):
+            is_light = not is_long and self.usage.get(account, now) < _LIGHT_SECONDS
+            if self._is_within_limit(now, is_light=is_light):
                 break
             resumed = loop.create_future()
             self._left_over.append(resumed)
+        if is_light and now - arrived_at > _PERIOD_SECONDS:
+            self.overloaded_at = now
         # A task without `charge` pays too, until the next one is resumed or `_continue` runs.
         if self._is_resuming:
             self.charge_to(account)

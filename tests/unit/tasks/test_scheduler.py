@@ -209,3 +209,12 @@ async def test_charged_work_fails_and_is_cancelled_like_any_other() -> None:
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
+
+
+@pytest.mark.parametrize(("clients", "connections", "is_overloaded"), [(3, 1000, False), (3000, 1, True)])
+async def test_only_many_clients_count_as_an_overload(load: Load, clients: int, connections: int, is_overloaded: bool) -> None:
+    async with load.running():
+        for number in range(clients):
+            load.flood(f"client {number}", connections, [0.001])
+        await load.run_for(5)
+        assert (get_scheduler().overloaded_at > 0) == is_overloaded

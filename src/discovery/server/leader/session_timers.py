@@ -2,6 +2,9 @@
 
 The timers are in the memory of the leader. A new leader starts all of them again, so that a change of leader never ends a session
 early. As in Consul, a session expires after twice its TTL. Source: Consul documentation of sessions.
+
+An overloaded leader waits longer, because renewals may be stuck in its queues or in those of the other servers. That wait is
+limited, so that a dead holder's lock is released even if the overload never ends.
 """
 
 import asyncio
@@ -14,7 +17,7 @@ from discovery.model.records import Session
 from discovery.replication.proposals import MAX_BLOCK_COMMANDS
 from discovery.replication.store_reader import StoreReader
 from discovery.state.store import StateStore
-from discovery.tasks import BackgroundTasks, Pauses, running_time
+from discovery.tasks import BackgroundTasks, Pauses, get_scheduler, running_time, runtime
 from discovery.telemetry import fields
 from discovery.validation.session_ttl import read_session_ttl
 
@@ -22,6 +25,9 @@ _TTL_MULTIPLIER = 2
 _GRANULARITY_SECONDS = 0.1
 """Deadlines are rounded up to a multiple of this, so that sessions that expire together share a log entry."""
 _UPDATES_PER_STEP = 100
+_RECOVERY_SECONDS = 10.0
+"""Time after an overload in which the delayed renewals can arrive."""
+_MAX_GRACE_SECONDS = 60.0
 
 
 class SessionTimers:
@@ -32,6 +38,8 @@ class SessionTimers:
         self._destroy = destroy
         self._log = log
         self._timers: dict[str, running_time.Timer] = {}
+        self._due_at: dict[str, float] = {}
+        """Running time at which each session would have expired without an overload, if that has passed."""
         self._tasks = BackgroundTasks()
         self._expiries: dict[str, asyncio.Task[None]] = {}
         self._expired: list[str] = []
@@ -48,6 +56,7 @@ class SessionTimers:
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
+        self._due_at.clear()
         self._changed = None
 
     def update(self, store: StateStore) -> bool:
@@ -63,6 +72,7 @@ class SessionTimers:
             session = table.rows.get(session_id)
             if session is None and session_id in self._timers:
                 self._timers.pop(session_id).cancel()
+                self._due_at.pop(session_id, None)
             elif session is not None and session.ttl and session_id not in self._timers:
                 self.renew(session)
         return bool(self._changed)
@@ -80,6 +90,7 @@ class SessionTimers:
         seconds = ttl * _TTL_MULTIPLIER
         seconds += -(now + seconds) % _GRANULARITY_SECONDS
         running = self._timers.get(session.id)
+        self._due_at.pop(session.id, None)
         if running is None:
             self._timers[session.id] = running_time.Timer(seconds, partial(self._expire, session.id))
         else:
@@ -93,6 +104,15 @@ class SessionTimers:
         return self._expiries.get(session_id)
 
     def _expire(self, session_id: str) -> None:
+        now = running_time.now()
+        seconds = min(
+            get_scheduler().overloaded_at + _RECOVERY_SECONDS - runtime.monotonic(),
+            self._due_at.setdefault(session_id, now) + _MAX_GRACE_SECONDS - now,
+        )
+        if seconds > _GRANULARITY_SECONDS:
+            self._timers[session_id] = running_time.Timer(seconds, partial(self._expire, session_id))
+            return
+        del self._due_at[session_id]
         self._timers.pop(session_id, None)
         if session_id in self._expiries:
             return

@@ -1,9 +1,11 @@
 """Expiry of sessions on the leader, and lock-delay after the end of a session."""
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,7 +14,10 @@ from discovery.model import commands as c
 from discovery.model.records import DirEntry, Session
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
+from discovery.server.leader.session_timers import SessionTimers
+from discovery.tasks import get_scheduler, runtime
 from tests.framework.server_rig import Node, node_id, start_cluster
+from tests.framework.virtual.event_loop import in_virtual_time
 from tests.framework.waiting import wait_until
 from tests.unit.server.calls import count_timers, create_session, destroy_session, exists, renew
 
@@ -51,6 +56,26 @@ async def test_renewed_session_does_not_expire(tmp_path: Path) -> None:
         assert exists(await cluster.leader(), session)
         await wait_until(lambda: not exists(follower, session), "the session to expire without renewals")
         assert await renew(follower, session) == []
+
+
+@pytest.mark.parametrize(
+    ("overload_seconds", "renewal_at", "expected_end"),
+    [(0, None, 30), (15, None, 30), (45, None, 55), (500, None, 90), (45, 50, 80), (500, 80, 170)],
+)
+@in_virtual_time
+async def test_overloaded_leader_waits_for_renewals_but_not_forever(overload_seconds, renewal_at, expected_end) -> None:
+    async def destroy(_ids) -> None:
+        ended.set_result(runtime.monotonic() - started)
+
+    started, loop = runtime.monotonic(), asyncio.get_running_loop()
+    ended, session = loop.create_future(), Session(id="a", ttl="15s")
+    timers = SessionTimers(Mock(), destroy, logging.getLogger(__name__))
+    timers.renew(session)
+    for seconds in range(1, overload_seconds + 1):
+        loop.call_later(seconds, setattr, get_scheduler(), "overloaded_at", started + seconds)
+    if renewal_at:
+        loop.call_later(renewal_at, timers.renew, session)
+    assert await ended == pytest.approx(expected_end, abs=0.3)
 
 
 async def test_stale_renewal_is_executed_by_the_leader(tmp_path: Path) -> None:
