@@ -111,7 +111,7 @@ def verify(
 
 
 def _read(server: Agent, name: str) -> Any:
-    if name.startswith("history/kv"):
+    if name.startswith(("history/kv", "history/catalog", "history/objects")):
         return server.http("GET", f"/v1/{name}")["Rows"]
     if not name.startswith(_ETCD):
         return server.http("GET", f"/v1/{name}")
@@ -130,6 +130,8 @@ def write(cluster: RangeCluster, name: str) -> dict[str, Any]:
         *sample_data.write(server, name),
         *_write_cluster(server, name),
         *_write_exclusive_name(server, name),
+        *_write_split(server, name),
+        *_write_override(server, name),
         *_write_exposed_paths(server, name),
         *_write_access_control(server, name),
         *_write_entries(server, name),
@@ -166,6 +168,31 @@ def _write_exclusive_name(server: Agent, name: str) -> Sequence[str]:
     for node in (f"{name}-second", f"{name}-first"):
         server.http("PUT", "/v1/catalog/register", {"Node": node, "Address": "192.0.2.3", "Service": service})
     return [f"health/service/{name}-primary"]
+
+
+def _write_split(server: Agent, name: str) -> Sequence[str]:
+    """Create a prepared query with splits, which the history and the file with DNS answers store too."""
+    shop, history = f"{name}-shop", f"history/objects?name={name}-shop"
+    for tag in ("blue", "green"):
+        service = {"ID": tag, "Service": shop, "Tags": [tag]}
+        server.http("PUT", "/v1/catalog/register", {"Node": shop, "Address": "192.0.2.3", "Service": service})
+    splits = [{"Tags": ["blue"], "Weight": 90}, {"Tags": ["green", "!old"], "Weight": 10}, {"Tags": ["red"], "Weight": 0}]
+    query = server.http("POST", "/v1/query", {"Name": shop, "Service": {"Service": shop, "Splits": splits}})["ID"]
+    assert len(_read(server, f"query/{query}")[0]["Service"]["Splits"]) == len(splits)
+    until(lambda: server.dns(f"{shop}.query.consul").rr, "an answer from the split")
+    until(lambda: "green" in json.dumps(_read(server, history)), "the split in the history")
+    return f"query/{query}", history
+
+
+def _write_override(server: Agent, name: str) -> Sequence[str]:
+    """Override an instance, which is stored in the agent's files, in the catalog and in the history."""
+    service, history = f"{name}-overridden", f"history/catalog?service={name}-overridden"
+    server.http("PUT", "/v1/agent/service/register", {"Name": service, "Port": 83, "Tags": ["a", "c"]})
+    server.http("PUT", f"/v1/agent/service/override/{service}", {"Weight": 5, "AddTags": ["b"], "RemoveTags": ["a"]})
+    instance = _read(server, f"agent/service/{service}")
+    assert (instance["Weights"]["Passing"], sorted(instance["Tags"])) == (5, ["b", "c"])
+    until(lambda: any(row.get("Override") for row in _read(server, history)), "the override in the history")
+    return f"agent/service/{service}", history
 
 
 def _write_exposed_paths(server: Agent, name: str) -> Sequence[str]:
