@@ -8,15 +8,16 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from math import inf
 from typing import Final
 
 from tests.framework.agents import HTTP_PORT, SERF_PORT, Agent
-from tests.framework.command_line import run
 from tests.framework.waiting import TIMEOUT_SECONDS
 
 from .applications import RULES
 from .fleet import Fleet
 from .judge import Judge
+from .token_rotation import OutageJudge, rotate_dns_token
 
 _FAULT_SECONDS: Final = 45.0
 """Duration of the longer faults. It exceeds the time to detect a failed node, and the TTLs of checks and sessions."""
@@ -27,9 +28,26 @@ Event = Callable[[random.Random], None]
 
 
 class Events:
-    """Seeded schedule. `policy` is the ID of the applications' policy. Only `has_own_network` permits firewall rules."""
+    """Seeded schedule. `policy` is the ID of the applications' policy. Only `has_own_network` permits firewall rules.
 
-    def __init__(self, fleet: Fleet, judge: Judge, policy: str, seed: int, *, has_own_network: bool) -> None:
+    One of the operator's `changes` is made before each event, and another one during it.
+    """
+
+    def __init__(
+        self,
+        fleet: Fleet,
+        judge: Judge,
+        outage: OutageJudge,
+        changes: Sequence[Event],
+        policy: str,
+        seed: int,
+        *,
+        has_own_network: bool,
+    ) -> None:
+        self.rejected_watches = 0
+        self.ended_at = -inf
+        self._outage = outage
+        self._changes = changes
         self._fleet = fleet
         self._judge = judge
         self._policy = policy
@@ -44,20 +62,29 @@ class Events:
     def _draw_schedule(self) -> Iterator[list[Event]]:
         """Yield the events of each step. Every event has its turn before one is repeated."""
         while True:
-            events = [*self._of_processes, *self._others]
+            events = [*self._of_processes, *self._others, self.rotate_in_outage]
             for event in self._rng.sample(events, len(events)):
                 partners = self._others if event in self._of_processes else self._of_processes
-                yield [event, self._rng.choice(partners)] if self._rng.random() < _PAIR_FRACTION else [event]
+                # The promise for an outage needs running clients.
+                is_pair = event != self.rotate_in_outage and self._rng.random() < _PAIR_FRACTION
+                yield [event, self._rng.choice(partners)] if is_pair else [event]
 
     def apply_next(self) -> str:
         """Apply one event, or two at once, and return their names."""
-        events = next(self._schedule)
+        return self.apply(next(self._schedule))
+
+    def apply(self, events: Sequence[Event]) -> str:
         names = " and ".join(event.__name__ for event in events)
         print(time.strftime("%H:%M:%S"), names, flush=True)
+        self._judge.on_event(names)
+        before, during = self._rng.sample(self._changes, 2)
+        before(random.Random(self._rng.random()))
         with ThreadPoolExecutor() as threads:
-            for result in [threads.submit(event, random.Random(self._rng.random())) for event in events]:
+            for result in [threads.submit(event, random.Random(self._rng.random())) for event in (*events, during)]:
                 result.result()
         self._fleet.wait_until_healthy()
+        self.ended_at = time.monotonic()
+        self._judge.on_event_end(self.ended_at)
         return names
 
     @contextlib.contextmanager
@@ -97,6 +124,9 @@ class Events:
     def transfer(self, _rng: random.Random) -> None:
         self._fleet.manage(self._fleet.servers[0], "POST", "/v1/operator/raft/transfer-leader")
 
+    def rotate_in_outage(self, _rng: random.Random) -> None:
+        rotate_dns_token(self._fleet, self._judge, self._outage, _FAULT_SECONDS)
+
     def block_gossip(self, rng: random.Random) -> None:
         """Drop the gossip of all servers or of one zone, as a wrong firewall rule does."""
         addresses = ",".join(agent.address for agent in rng.choice((self._fleet.servers, *self._fleet.zones.values())))
@@ -116,8 +146,7 @@ class Events:
             time.sleep(2)
 
     def renew_certificates(self, _rng: random.Random) -> None:
-        result = run("tls", "cert", "renew", directory=self._fleet.directory)
-        assert result.code == 0, result.err
+        self._fleet.operate("tls", "cert", "renew")
         for agent in self._fleet.agents:
             # An agent that another event has stopped reads the files when it starts.
             with contextlib.suppress(OSError):
@@ -126,12 +155,23 @@ class Events:
     def flood_with_watches(self, rng: random.Random) -> None:
         """Open blocking queries without a token. The agent may reject them, or be stopped by another event."""
         address = (rng.choice(self._restartable).address, HTTP_PORT)
-        with contextlib.ExitStack() as connections:
+        connections = []
+        with contextlib.ExitStack() as stack:
             for number in range(_FLOOD_WATCHES):
                 try:
-                    connection = connections.enter_context(socket.create_connection(address, TIMEOUT_SECONDS))
+                    connections.append(stack.enter_context(socket.create_connection(address, TIMEOUT_SECONDS)))
                     request = f"GET /v1/health/service/flood-{number}?index={10**9} HTTP/1.1\r\nHost: localhost\r\n\r\n"
-                    connection.sendall(request.encode())
+                    connections[-1].sendall(request.encode())
                 except OSError:
                     break
             time.sleep(_FAULT_SECONDS / 2)
+            rejected = sum(map(_is_rejected, connections))
+        self.rejected_watches = max(self.rejected_watches, rejected)
+
+
+def _is_rejected(connection: socket.socket) -> bool:
+    connection.setblocking(False)
+    try:
+        return connection.recv(64).startswith(b"HTTP/1.1 429")
+    except BlockingIOError, ConnectionError:
+        return False

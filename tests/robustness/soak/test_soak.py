@@ -4,12 +4,14 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 from xml.etree import ElementTree
 
 import pytest
 
 from tests.compatibility.upgrade.releases import build_release
 from tests.release import PREVIOUS_COMMIT
+from tests.robustness.soak.__main__ import RARE_ROUNDS, Soak
 from tests.robustness.soak.trends import DESCRIPTORS, DISK, MEMORY, RESOURCES, TASKS, Resource, adjust_for_load, find_trend
 
 
@@ -43,6 +45,14 @@ def test_moving_clients_neither_look_like_a_leak_nor_hide_one(
     assert find_trend(adjust_for_load(memory, tasks)).exceeds(MEMORY) == keeps_growing
 
 
+def test_each_steady_agent_gets_each_rare_step() -> None:
+    agents, steps = [Mock(), Mock()], [Mock(__name__="step") for _ in range(4)]
+    soak = Soak(Mock(steady=agents), Mock(), Mock(frequent_steps=[], rare_steps=steps), Mock(), Mock())
+    for number in range(RARE_ROUNDS * len(agents) * len(steps)):
+        soak.run_round(number)
+    assert [{call.args[0] for call in step.call_args_list} for step in steps] == [set(agents)] * len(steps)
+
+
 @pytest.mark.long
 def test_short_soak_writes_tables_and_picture(tmp_path: Path) -> None:
     """The agents still load modules during such a short run, so both verdicts are valid."""
@@ -54,6 +64,8 @@ def test_short_soak_writes_tables_and_picture(tmp_path: Path) -> None:
     report = (tmp_path / "report.txt").read_text()
     assert all(resource.title in report for resource in RESOURCES)
     assert all(f"{kind}: " in report for kind in ("DNS", "HTTP", "watch"))
+    assert all(f"DNS of the {kind}: " in report for kind in ("exclusive name", "split"))
+    assert ": 0 of " not in report, "a buffer in buffers.py has a new name"
     assert "crashed" not in report
     assert result.returncode == ("FAILED" in report)
     lines = ElementTree.parse(tmp_path / "report.svg").findall(".//{*}polyline")
