@@ -771,12 +771,11 @@ class Serf:
         would then ignore their leave intents as outdated.
         """
         names = {node.name: None for node in nodes} | self._select_left_members()
-        leaving, left = MemberStatus.LEAVING, MemberStatus.LEFT
-        members = [member for member in map(self._members.get, names) if member is not None and member.status is not leaving]
+        members = [member for member in map(self._members.get, names) if member and member.status is not MemberStatus.LEAVING]
         push_pull_state = SerfState(
             l_time=self._clock.time,
             status_l_times={member.name: member.status_ltime for member in members},
-            left_members=[member.name for member in members if member.status is left],
+            left_members=[member.name for member in members if member.status is MemberStatus.LEFT],
             event_l_time=self._user_events.clock.time,
             events=self._arrange_recent_events(),
             query_l_time=self._queries.ring.clock.time,

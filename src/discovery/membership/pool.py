@@ -40,9 +40,9 @@ from discovery.gossip.vivaldi import Coordinate as GossipCoordinate
 from discovery.model.records import Coordinate
 from discovery.model.server_members import CLUSTER_TAG
 from discovery.tasks import BackgroundTasks, Guard, OrderedSet, keep_running, runtime
+from discovery.tasks.accepting import accept_connections, attach
 from discovery.tasks.ticks import find_next_tick
 from discovery.telemetry import Metrics, fields
-from discovery.transport.accepting import accept_connections, attach
 
 from .allowed_networks import AllowedNetworks
 from .snapshot_file import SnapshotFile

@@ -36,10 +36,10 @@ from typing import Final
 
 from discovery.base.identifiers import is_ipv6_wildcard, join_host_port, remove_mapped_prefix
 from discovery.tasks import BackgroundTasks, OrderedSet, cancel_task, client_address, get_scheduler, keep_running
+from discovery.tasks.accepting import accept_connections, attach
 from discovery.tasks.socket_state import is_closed_by_peer
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
-from .accepting import accept_connections, attach
 from .connection import Connection
 from .connection_types import CHILD_PROCESS, RAFT, TLS, TLS_INSECURE, UNSUPPORTED
 from .dialer import DIAL_TIMEOUT_SECONDS, configure_socket

@@ -12,8 +12,7 @@ import ssl
 from collections.abc import Callable
 from typing import Final
 
-from discovery.tasks import start_task
-from discovery.telemetry import fields
+from .supervision import start_task
 
 _log = logging.getLogger(__name__)
 
@@ -30,10 +29,7 @@ async def accept_connections(listening: socket.socket, admit: Callable[[socket.s
         try:
             sock, address = await _accept(listening)
         except OSError as error:
-            _log.warning(
-                "cannot accept connections, will retry; check the limit for open files",
-                extra=fields(error=error, retry_seconds=_RETRY_SECONDS),
-            )
+            _log.warning("cannot accept connections, will retry; check the limit for open files: %s", error)
             await asyncio.sleep(_RETRY_SECONDS)
             continue
         admit(sock, address)
@@ -70,6 +66,6 @@ async def attach[P: asyncio.BaseProtocol](
     return connection
 
 
-def _abort(attaching: asyncio.Future[tuple[asyncio.Transport, asyncio.BaseProtocol]]) -> None:
+def _abort[P](attaching: asyncio.Future[tuple[asyncio.Transport, P]]) -> None:
     if not attaching.cancelled() and attaching.exception() is None:
         attaching.result()[0].abort()
