@@ -3,6 +3,8 @@
 import signal
 import urllib.error
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor, Future
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -200,20 +202,58 @@ def test_write_to_a_suspended_range_ends_and_is_not_repeated(tmp_path: Path, bac
         assert client.get("app/lost") is None
 
 
-@pytest.mark.parametrize("path", ["/v1/kv/busy", pytest.param("/v1/catalog/nodes", marks=pytest.mark.long)])
-def test_read_of_a_busy_client_continues_when_another_leader_is_known(tmp_path: Path, back_end: BackEnd, path: str) -> None:
-    with running(Cluster(tmp_path, 3, clients=1, flags=[SLOW_LAN])) as cluster:
+@contextmanager
+def run_busy_client(directory: Path, multiplier: int) -> Iterator[tuple[Cluster, Agent]]:
+    """Yield a cluster and its leader. The client agent bypasses its usual server, which is a follower."""
+    flags = [SLOW_LAN, f"-hcl=performance {{ raft_multiplier = {multiplier} }}"]
+    with running(Cluster(directory, 3, clients=1, flags=flags)) as cluster:
         leader, follower, client = cluster.leader(), cluster.followers()[0], cluster.clients[0]
         choose_server(client, follower, cluster.servers)
         assert client.put("busy", b"1")
         for _ in range(3 * BUSY_REQUESTS):
-            assert send(client, "GET", path).status == 200
+            assert client.get("busy")
         # The follower is not needed any more.
         current_links().cut(client, [follower], both_ways=False)
-        started = back_end.now()
-        assert send(client, "GET", path).ended_at < started + 0.1
+        started = current_back_end().now()
+        assert send(client, "GET", "/v1/catalog/nodes").ended_at < started + 0.1
         current_links().heal(client, [follower])
-        leader.signal(signal.SIGSTOP)
-        outcome = send(client, "GET", path)
+        yield cluster, leader
+
+
+def start_requests(executor: Executor, client: Agent) -> list[Future[Outcome]]:
+    """Start two reads and then two writes, each in a batch and in a call of its own."""
+    reads = [("GET", "/v1/kv/busy"), ("GET", "/v1/catalog/nodes")]
+    writes = [("PUT", "/v1/kv/lost/key", b"1"), ("PUT", "/v1/txn", [{"KV": {"Verb": "set", "Key": "lost/txn"}}])]
+    return [executor.submit(send, client, *request) for request in (*reads, *writes)]
+
+
+@pytest.mark.parametrize("fault", ["suspended", "cut off from the client", "cut off from the servers"])
+def test_busy_client_returns_to_its_server_when_the_leader_is_unusable(tmp_path: Path, back_end: BackEnd, fault: str) -> None:
+    with run_busy_client(tmp_path, 1) as (cluster, leader):
+        client, others = cluster.clients[0], cluster.followers()
+        if fault == "suspended":
+            leader.signal(signal.SIGSTOP)
+        elif fault == "cut off from the client":
+            current_links().silence(leader, [client])
+        else:
+            current_links().silence(leader, others)
+            until(lambda: not leader.leader(), "the leader to step down")
+        started = back_end.now()
+        with background() as executor:
+            outcomes = [each.result() for each in start_requests(executor, client)]
+        assert [each.status for each in outcomes] == [200, 200, 500, 500]
+        assert max(each.ended_at for each in outcomes) < started + 3
+        assert client.put("later", b"1")
+        assert client.status_of("GET", "/v1/kv/lost?keys")[0] == 404
         leader.signal(signal.SIGCONT)
-        assert (outcome.status, outcome.ended_at < started + 15) == (200, True), outcome
+
+
+@pytest.mark.parametrize("seconds", [0.6, 1.3, 2.2])
+def test_busy_client_waits_for_a_paused_leader_that_is_not_replaced(tmp_path: Path, back_end: BackEnd, seconds: float) -> None:
+    with run_busy_client(tmp_path, 5) as (cluster, leader):
+        leader.signal(signal.SIGSTOP)
+        with background() as executor:
+            requests = start_requests(executor, cluster.clients[0])
+            back_end.sleep(seconds)
+            leader.signal(signal.SIGCONT)
+            assert [each.result().status for each in requests] == [200] * 4

@@ -146,7 +146,7 @@ class RpcPool:
         self._sequence_numbers = itertools.count(1)
         self._closed = False
         self.writes: Counter[str] = Counter()
-        """Number of writes and batches in progress, by address. A read that bypasses a follower counts too."""
+        """Number of writes and batches in progress, by address."""
         self._write_bytes = 0
         self.admit_large_write: Callable[[int], None] = lambda in_flight_bytes: None
         """Function that raises `LowMemory` if no large write fits next to the writes that wait for their replies."""
@@ -268,7 +268,8 @@ class RpcPool:
                 except LowMemory as error:
                     raise RpcError(error.text, error.status, error.kind) from None
             self._write_bytes += len(body)
-            self.watch(address)
+            self.writes[address] += 1
+            self.on_write(address)
         deadline = math.inf if timeout is None else asyncio.get_running_loop().time() + timeout
         try:
             if connection is None or (method in _TRANSLATED and connection.is_consul is not False):
@@ -285,23 +286,15 @@ class RpcPool:
         finally:
             if method.write:
                 self._write_bytes -= len(body)
-                self.end_watch(address)
+                self.writes[address] -= 1
+                if not self.writes[address]:
+                    del self.writes[address]
         if len(reply) > _SHORT_REPLY_BYTES and (backlog := caller_backlog.get()) is not None:
             backlog.count_forwarded(len(reply))
         try:
             return await decode_message(reply, method.reply_type)
         except go_msgpack.DecodeError as error:
             raise RpcError(f"codec.decoder: {error}") from error
-
-    def watch(self, address: str) -> None:
-        """Count a call in `writes` until `end_watch`, so that it does not wait for a silent server that has been replaced."""
-        self.writes[address] += 1
-        self.on_write(address)
-
-    def end_watch(self, address: str) -> None:
-        self.writes[address] -= 1
-        if not self.writes[address]:
-            del self.writes[address]
 
     async def is_consul(self, address: str) -> bool:
         """Return whether the server at `ip:port` is Consul. Raises `NoReply`."""

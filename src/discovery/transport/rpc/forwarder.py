@@ -9,7 +9,7 @@ twice.
 
 The rule: a request is sent again only if it is a read, or if it has certainly not been executed. A client agent sends its
 requests to the first server of its `ServerList`, and moves a server that fails to the end of that list. A busy
-agent first tries the leader for what only the leader can execute (`LeaderLookup`).
+agent first tries the leader for what only the leader can execute (`LeaderLookup`, `bypass.py`).
 
 The *hold time* is the time after which the agent stops retrying and returns the error. It is not a timeout: the agent checks it
 only between attempts, when all servers have been tried or a server reports that it has no leader. So a request can take longer
@@ -59,6 +59,7 @@ from discovery.tasks import (
 )
 
 from .batches import BatchClient, SendAlone
+from .bypass import BypassMonitor
 from .client import NoReply, RpcError, RpcPool
 from .server_monitor import ServerMonitor
 from .server_selection import LeaderLookup, ServerList, watch_silent_servers
@@ -118,6 +119,7 @@ class Forwarder(Sender):
         self._rng = rng
         self._hold_time = hold_time
         self._leader = LeaderLookup(pool, servers, datacenter)
+        self._bypass = BypassMonitor(pool, servers, datacenter, self._leader.forget)
         self._subscriptions = SubscriptionClient(pool)
         self._monitor = ServerMonitor(pool, self._subscriptions, servers, rng)
         watch_silent_servers(pool, servers, datacenter, self._avoid)
@@ -165,7 +167,7 @@ class Forwarder(Sender):
         if requests and self._needs_leader(method, requests[0]):
             address = self._leader.select(address, len(requests))
         deadline = runtime.monotonic() + self._hold_time
-        outcomes = await self._await_reply(address, method, self._batches.call_many(address, method, requests))
+        outcomes = await self._await_reply(address, self._batches.call_many(address, method, requests))
 
         async def handle_failure(error: RpcError | NoReply | SendAlone, request: Any) -> Any:
             if isinstance(error, SendAlone):
@@ -202,7 +204,7 @@ class Forwarder(Sender):
                 address = self._leader.select(address, 1)
             started = loop.time()
             try:
-                return await self._await_reply(address, method, self._call(address, method, request))
+                return await self._await_reply(address, self._call(address, method, request))
             except OutcomeUnknown:
                 self._avoid(address)
                 raise
@@ -221,16 +223,8 @@ class Forwarder(Sender):
                     # Servers that have just started reject all stale queries at once, and need their CPU for the election.
                     pause_seconds = min(2 * pause_seconds, self._hold_time / 4)
 
-    def _await_reply[T](self, address: str, method: Method[Any, Any], call: Awaitable[T]) -> Awaitable[T]:
-        """Watch a read that bypasses the usual server, which would have moved it from a silent leader to its successor."""
-        return call if method.write or address == self._servers.first() else self._watch(address, call)
-
-    async def _watch[T](self, address: str, call: Awaitable[T]) -> T:
-        self._pool.watch(address)
-        try:
-            return await call
-        finally:
-            self._pool.end_watch(address)
+    def _await_reply[T](self, address: str, call: Awaitable[T]) -> Awaitable[T]:
+        return call if address == self._servers.first() else self._bypass.watch(address, call)
 
     async def _call[Request: msgspec.Struct, Reply](
         self, address: str, method: Method[Request, Reply], request: Request
