@@ -101,7 +101,8 @@ class Collector:
     def _find_others(self) -> list[_Source]:
         """Return the other live servers that have the feature on."""
         others = {other.name: other.rpc_address for other in self._server.members.find_other_servers()}
-        members = (each for each in self._server.members.list_all() if each.name in others and r.TAG in each.tags)
+        named = (each for name in others for each in self._server.members.find(name) if each.name == name)
+        members = (each for each in named if r.TAG in each.tags)
         return [_Source(others[each.name], each.tags[r.TAG], self.store.id if self.store else "") for each in members]
 
     # --- Reports ---
