@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery.cli.init.cluster_files import ignore_secrets
 from discovery.features.apply.directory import read_directory
 from discovery.features.apply.export import build_files, write_files
 from tests.framework.command_line import run_in_process
@@ -38,6 +39,11 @@ def validate(root: Path):
 def test_valid_directory_needs_no_agent(root: Path) -> None:
     assert validate(root) == (0, "Configuration is valid!\n", "")
     assert run_in_process("validate", "-quiet", str(root)) == (0, "", "")
+
+
+def test_error_of_several_lines_has_no_escaped_indentation(root: Path) -> None:
+    write_directory(root, OWNS, {"config/db.hcl": 'Kind = "service-intentions"\nName = "db"\nSource = []\n'})
+    assert 'occurred: * invalid config key "Source"' in validate(root).err
 
 
 def test_agent_configuration_may_be_named_apply(tmp_path: Path) -> None:
@@ -112,6 +118,26 @@ def test_git_takes_all_exported_keys_despite_the_ignores_of_a_repository(tmp_pat
         ["git", "ls-files", "-o", "--exclude-standard", "app"], cwd=tmp_path / "cluster/kv", text=True
     )
     assert listed.split() == names
+
+
+@pytest.mark.parametrize("directory", [".", "cluster", "a/b"])
+def test_git_takes_a_whole_export_in_the_directory_of_init(tmp_path: Path, directory: str, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path(".gitignore").write_text("config/\n")
+    ignore_secrets()
+    objects = {
+        "kv": [{"Name": "app/a", "Flags": 1, "Value": b""}, {"Name": "app/b.key", "Flags": 0, "Value": b""}],
+        "policies": [{"Name": "secrets", "Rules": ""}],
+        "roles": [{"Name": "k8s-cluster"}],
+        "config": [{"Kind": "service-defaults", "Name": "web"}],
+    }
+    files = build_files(objects) | {"apply.hcl": b""}
+    write_files(Path(directory), files)
+    for secret in ("cluster.json", f"{directory}/secrets.hcl", f"{directory}/tokens.key"):
+        Path(secret).write_text("")
+    subprocess.run(["git", "init", "-q"], check=True)
+    listed = subprocess.check_output(["git", "ls-files", "-o", "--exclude-standard"], text=True).split()
+    assert set(listed) == {".gitignore", *(str(Path(directory, name)) for name in (*files, ".gitignore"))}
 
 
 def test_links_within_the_directory_are_followed(root: Path) -> None:

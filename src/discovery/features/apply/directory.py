@@ -39,7 +39,7 @@ class _ScopeFile(msgspec.Struct, forbid_unknown_fields=True):
 def refuse(problems: Sequence[str]) -> None:
     """Raise `CommandError` if there are problems."""
     if problems:
-        lines = (f"Error: {escape_unprintable(' '.join(problem.split('\n')).strip())}" for problem in problems)
+        lines = (f"Error: {escape_unprintable(' '.join(map(str.strip, problem.split('\n'))).strip())}" for problem in problems)
         raise CommandError("\n".join([*lines, "Nothing was changed."]))
 
 

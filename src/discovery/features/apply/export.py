@@ -21,6 +21,11 @@ _GIT_FILES: Final = {
     ".gitattributes": b"# Values are bytes, so git must not convert their line ends.\n* -text\n",
     ".gitignore": b"# apply -prune would delete a key whose file git ignores.\n![!.#]*\n*~\n*.bak\n*.orig\n*.rej\n",
 }
+_IGNORE_FILE: Final = ".gitignore"
+_TRACKED: Final = (SCOPE_FILE, KEY_LIST, *(f"{name}/{end}" for name in KINDS for end in ("", "**/[!.#]*.hcl", "**/[!.#]*.json")))
+_IGNORE_RULES: Final = b"# apply -prune would delete an object whose file git ignores.\n" + b"".join(
+    f"!/{pattern}\n".encode() for pattern in _TRACKED
+)
 
 
 class _Files:
@@ -85,8 +90,11 @@ def format_scope(scope: Scope) -> bytes:
 
 
 def write_files(root: Path, files: Mapping[str, bytes]) -> None:
-    """Write files that do not exist yet. They appear only when all are complete. Raises `OSError`."""
+    """Write files that do not exist yet, and make git track them. They appear only when all are complete. Raises `OSError`."""
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
+    rules = (root / _IGNORE_FILE).read_bytes() if (root / _IGNORE_FILE).exists() else b""
+    if _IGNORE_RULES not in rules:
+        files = {**files, _IGNORE_FILE: (rules and rules + b"\n") + _IGNORE_RULES}
     with tempfile.TemporaryDirectory(prefix=".export-", dir=root) as staging:
         for name, data in files.items():
             path = Path(staging, name)
