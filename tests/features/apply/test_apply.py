@@ -372,4 +372,33 @@ def test_query_keeps_the_traffic_of_its_splits(rig: Rig, tmp_path: Path) -> None
     assert (apply(Tags=["blue"]), rig.writes) == (live, [])
     assert (apply(Splits=build(old=1, green=1, blue=1)), rig.writes) == (live, [])
     assert (apply(OnlyPassing=True), len(rig.writes)) == (live, 1)
-    assert apply(Splits=build(blue=1, new=5)) == build(blue=90, green=10, new=0)
+    assert apply(Splits=build(blue=1, new=0)) == build(blue=90, green=10, new=0)
+    # After a complete switch, the file still has the former part.
+    assert (apply(Splits=build(retired=90, blue=10, new=0)), rig.writes) == (build(blue=90, green=10, new=0), [])
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_prune_deletes_no_query_that_splits_traffic(rig: Rig, tmp_path: Path, is_late: bool) -> None:
+    prefix = f"pruned-{int(is_late)}"
+    query = {"Name": f"{prefix}-canary", "Service": {"Service": "shop"}}
+    path = "/v1/query/" + rig.http("POST", "/v1/query", query)["ID"]
+    rig.http("POST", "/v1/query", query | {"Name": f"{prefix}-unused"})
+    write_directory(tmp_path, f'queries = ["{prefix}-*"]', {"queries/a.json": query | {"Name": f"{prefix}-new"}})
+
+    def split() -> None:
+        rig.put(path, query | {"Service": {"Service": "shop", "Splits": [{"Tags": ["blue"], "Weight": 100}]}})
+
+    if is_late:
+        assert rig.apply("-prune", tmp_path, before_write=lambda: rig.writes or split()).code == 1
+    else:
+        split()
+    result = rig.apply("-prune", tmp_path)
+    assert (result.code, f"! prepared query {prefix}-canary (skipped, because it splits" in result.out) == (0, True)
+    names = {each["Name"] for each in rig.get("/v1/query") if each["Name"].startswith(prefix)}
+    assert (names, rig.apply("-dry-run", tmp_path).code) == ({f"{prefix}-canary", f"{prefix}-new"}, 0)
+
+
+def test_denied_write_asks_for_the_permission(rig: Rig, tmp_path: Path) -> None:
+    token = rig.create_token("read-only", 'key_prefix "denied/" { policy = "read" }')
+    result = rig.apply(write_directory(tmp_path, 'kv = ["denied/"]', {"kv/denied/a": ""}), token=token)
+    assert (result.code, result.err.endswith("again with that permission.\n")) == (1, True)

@@ -5,10 +5,11 @@ import signal
 import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
-from discovery.api_client.client import RequestError
+from discovery.api_client.client import RequestError, StatusError
 from discovery.cli.action import Action
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
@@ -150,9 +151,10 @@ def _execute(cluster: Cluster, steps: Sequence[Sequence[Change]]) -> None:
                 if isinstance(error, Conflict):
                     reason = "another client has changed it since the comparison" + (f" ({error})" if error.args else "")
                 place = describe(step[0]) + (f" and the {len(step) - 1} after it" if len(step) > 1 else "")
+                is_denied = isinstance(error, StatusError) and error.status == HTTPStatus.FORBIDDEN
                 raise CommandError(
-                    f"Error! Stopped at the {place}: {reason}\n"
-                    f"{done} of {total} changes were made before it. To make the rest, run the command again.",
+                    f"Error! Stopped at the {place}: {reason}\n{done} of {total} changes were made before it. "
+                    f"To make the rest, run the command again{' with that permission' * is_denied}.",
                     128 + signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1,
                 ) from None
             done += len(step)

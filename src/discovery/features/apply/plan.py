@@ -90,6 +90,10 @@ class Rules:
         """Return `wanted` with the stored parts that only `-prune` may delete."""
         return wanted
 
+    def explain_use(self, _stored: Document, /) -> str:
+        """Return why `-prune` must not delete an object that a file may still change, or an empty text."""
+        return ""
+
     def rank(self, _change: Change, /) -> tuple[int, ...]:
         """Return the sort key of a creation or an update, which begins with its `Stage`."""
         return (Stage.DATA,)
@@ -124,9 +128,10 @@ def list_changes(rules: Rules, declared: Mapping[str, Declared], stored: Mapping
                 yield Change(rules.name, Effect.UPDATE, name, old, kept, file)
             if kept != new:
                 yield Change(rules.name, Effect.DELETE, name, old._replace(document=kept), new, file)
-    for key in sorted(stored.keys() - declared.keys()):
-        if not stored[key].protection:
-            yield Change(rules.name, Effect.DELETE, rules.get_name(stored[key].document), stored[key], None)
+    for old in (stored[key] for key in sorted(stored.keys() - declared.keys()) if not stored[key].protection):
+        use = rules.explain_use(old.document)
+        effect = Effect.SKIP if use else Effect.DELETE
+        yield Change(rules.name, effect, rules.get_name(old.document), old._replace(protection=use), None)
 
 
 def rank_access(before: Mapping[Any, float], after: Mapping[Any, float]) -> Stage:

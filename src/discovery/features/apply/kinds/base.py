@@ -90,7 +90,11 @@ class Kind(Rules, ABC):
             if current is not change.old:
                 raise Conflict
             self.write(cluster, None, change.new)
-        elif current.protection or not self.is_equal(change.before, current.document):
+        elif (
+            current.protection
+            or (change.new is None and self.explain_use(current.document))
+            or not self.is_equal(change.before, current.document)
+        ):
             raise Conflict
         else:
             self.write(cluster, current, change.new and self.complete(change.new, current.document))

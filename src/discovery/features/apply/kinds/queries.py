@@ -28,19 +28,23 @@ class Queries(KindWithIds):
         return document | select(other, "Token") if document.get("Token") == MASK else document
 
     def preserve(self, wanted: Document, stored: Document, /) -> Document:
-        """Keep the token, and the traffic that `query split` has moved. Only a split without weight can be removed."""
+        """Keep the token, and the traffic that `query split` has moved. Only a split without weight can come or go."""
         wanted = select(stored, "Token") | wanted
         live = stored.get("Service", {}).get("Splits")
         if not live:
             return wanted
         service = wanted.get("Service", {})
-        added = {_identify_split(split): without(split, "Weight") for split in service.get("Splits", live)}
+        added = {_identify_split(split): split for split in service.get("Splits", live)}
         splits = [split for split in live if added.pop(_identify_split(split), None) is not None or split.get("Weight")]
-        splits += added.values()
+        splits += [split for split in added.values() if not split.get("Weight")]
         # `query split` has moved these tags into the splits. In both places, they would leave the other splits empty.
         moved = {tag for split in splits for tag in _identify_split(split)}
         tags = [tag for tag in service.get("Tags", ()) if fold(tag) not in moved or tag in stored["Service"].get("Tags", ())]
         return wanted | {"Service": without(service, "Tags") | {"Splits": splits} | ({"Tags": tags} if tags else {})}
+
+    def explain_use(self, stored: Document, /) -> str:
+        # `query split` creates queries that have no file.
+        return 'it splits traffic; only "query delete" deletes it' if stored.get("Service", {}).get("Splits") else ""
 
     def validate(self, change: Change, /, *, is_preview: bool) -> None:
         query = convert(change.new or {}, PreparedQuery)
