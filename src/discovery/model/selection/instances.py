@@ -146,8 +146,11 @@ def _parse_threshold(text: str) -> float | None:
 
 
 def find_meta_warnings(meta: Mapping[str, str] | None) -> Iterator[str]:
-    """Yield a warning for each key that selects instances, but has an invalid value. Consul accepts any value, so we do too."""
+    """Yield a warning for each key that selects instances, but has the wrong case or value. Like Consul, we accept it."""
     meta = meta or {}
+    for key in meta:
+        if key != key.lower() and key.lower() in (EXCLUSIVE_KEY, ZONE_KEY, PANIC_KEY):
+            yield f'Meta.{key} has no effect: keys are case-sensitive, expected "{key.lower()}"'
     for key in (EXCLUSIVE_KEY, ZONE_KEY):
         if (text := meta.get(key)) and text not in TRUE_TEXTS | _FALSE:
             yield f'Meta.{key} has no effect: it is {go_quote(text[:40])}, expected "true" or "false"'

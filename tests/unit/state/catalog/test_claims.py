@@ -142,3 +142,8 @@ def test_other_services_on_the_holders_node_do_not_change():
 def test_value_either_has_an_effect_or_a_warning(text, has_effect, warnings):
     assert bool(read_marks(create_store(register("a", meta={"exclusive": text})))["a"]) == has_effect
     assert len(list(find_meta_warnings({"exclusive": text}))) == warnings
+
+
+@pytest.mark.parametrize(("key", "warnings"), [("Exclusive", 1), ("PREFER_ZONE", 1), ("Panic_Threshold", 1), ("Owner", 0)])
+def test_key_in_another_case_has_a_warning(key, warnings):
+    assert len(list(find_meta_warnings({key: "1"}))) == warnings
