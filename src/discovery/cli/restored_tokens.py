@@ -24,6 +24,7 @@ from discovery.acl.permissions import NODE, Access
 from discovery.acl.rules import InvalidRules, parse
 from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.api_client.replies import decode_reply
+from discovery.base.error_kinds import OUTAGE_KINDS
 from discovery.base.errors import RequestFailed
 from discovery.base.identifiers import fold
 from discovery.model.acl import AclPolicy, AclRole, AclToken, TokenRow, build_token_row
@@ -136,7 +137,8 @@ def _read_cluster(client: Client, origin: TokenRow) -> _Running | None:
     except StatusError as error:
         if error.status == 401:
             return None
-        if error.status == 403:
+        # In an outage, the restore would fail with any tokens.
+        if error.status == 403 or error.kind in OUTAGE_KINDS:
             raise
         raise _offer_choice(f"The tokens of the cluster cannot be read: {error}\n") from None
     current = [_to_row(token) for token in decode_reply(response, list[AclToken])]

@@ -99,6 +99,17 @@ def test_restore_that_would_lock_out_the_operator_changes_nothing(server: Agent,
     assert list_valid(server, own) == [True]
 
 
+def test_outage_is_no_reason_to_revive_tokens(server: Agent, tmp_path: Path) -> None:
+    backup = save(server, tmp_path / "backup")
+    leaderless = Agent(tmp_path, "s2", "-server", "-bootstrap-expect=3", f"-hcl={ACL}").start()
+    try:
+        until(lambda: succeeds(leaderless, "GET", "status/leader", MANAGEMENT), "the agent to start")
+        error = Operator(leaderless, MANAGEMENT).run("snapshot", "restore", backup, code=1).err
+    finally:
+        leaderless.kill()
+    assert ("No cluster leader" in error, "-revive-tokens" in error) == (True, False)
+
+
 def test_expired_token_does_not_count_as_deleted(server: Agent, tmp_path: Path) -> None:
     expiring = create(server, ExpirationTTL="1m")
     backup = save(server, tmp_path / "backup")
