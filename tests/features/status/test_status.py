@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from discovery.features.status.commands import _read_cluster
 from tests.framework import command_line
 from tests.framework.agents import HTTP_PORT, Agent, Cluster, run_agent, running
 from tests.framework.waiting import until
@@ -121,3 +122,10 @@ def test_status_watch_prints_each_change_once(tmp_path: Path, monkeypatch: pytes
         monkeypatch.setattr("discovery.features.status.commands.time", SimpleNamespace(sleep=run_step))
         result = command_line.run_in_process("status", "-watch", "-format=json", address=f"{server.address}:{HTTP_PORT}")
     assert [json.loads(line)["Status"] for line in result.out.splitlines()] == ["well", "down", "unknown"]
+
+
+def test_server_that_gossip_does_not_know_is_named_by_its_address() -> None:
+    server = {"Name": "", "Address": "10.0.0.2:8300", "Leader": False, "Healthy": False, "Problem": "p", "ProblemSince": "t"}
+    response = SimpleNamespace(status=429, json=lambda: {"Servers": [server], "FailureTolerance": 0})
+    report = _read_cluster(SimpleNamespace(get=lambda *_, **__: response), "leader")
+    assert (report["UnhealthyServers"], report["Problems"][0].split()[1]) == (["10.0.0.2:8300"], "10.0.0.2:8300")

@@ -163,7 +163,7 @@ def describe_problems(health: dict[str, Any]) -> list[str]:
     `health` is the response of `operator/autopilot/health`.
     """
     return [
-        f"Server {server['Name']} has been lagging since {server['ProblemSince']}: {server['Problem']}."
+        f"Server {server['Name'] or server['Address']} has been lagging since {server['ProblemSince']}: {server['Problem']}."
         for server in health["Servers"] or ()
         if server.get("Problem")
     ]

@@ -285,7 +285,7 @@ def _read_cluster(client: Client, leader: str) -> _Json:
         **({"Problems": problems} if problems else {}),
         "Leader": next((server["Name"] for server in servers if server["Leader"]), leader),
         "Servers": len(servers),
-        "UnhealthyServers": sorted(server["Name"] for server in servers if not server["Healthy"]),
+        "UnhealthyServers": sorted(server["Name"] or server["Address"] for server in servers if not server["Healthy"]),
         "FailureTolerance": health["FailureTolerance"],
     }
 
