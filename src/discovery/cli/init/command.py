@@ -577,8 +577,10 @@ def _check_directory(cluster: Cluster, clients: Sequence[str]) -> None:
         raise CommandError(f"{count} servers tolerate no more failures than {count - 1}. Use an odd number, usually 3 or 5.")
     if missing := [host for host in known if host not in cluster.servers]:
         # A new server that does not know the others would form a cluster of its own.
+        new = " ".join(host for host in cluster.servers if host not in known)
         raise CommandError(
             f"The cluster in this directory has more servers: {' '.join(missing)}. List them too, or delete their directories."
+            + (f" It does not have {new} yet, so check that for a typo first." if new else "")
         )
     if former := [host for host in list_hosts("client") if host in cluster.servers]:
         raise CommandError(f"{former[0]} has the files of a client agent. To make it a server, delete its directory.")

@@ -342,6 +342,7 @@ def test_invalid_arguments_write_nothing(arguments: tuple[str, ...], text: str, 
     ("change", "arguments", "text"),
     [
         ("true", ("new",), "has more servers: 10.0.1.10 10.0.1.11 db.example.com"),
+        ("true", (*SERVERS[1:], "10.0.1.100"), "does not have 10.0.1.100 yet"),
         ("true", ("-dc=dc2", *SERVERS, "new"), "needs the options -dc=dc1 -domain=consul"),
         ("true", ("-dc=dc2", "-client=web1", "new"), "needs the options -dc=dc1"),
         ("true", ("-dc=dc2", "-domain=other", "new"), "-domain=consul"),
