@@ -34,7 +34,7 @@ async def test_client_still_calls_the_real_servers(
 
     monkeypatch.setattr(ui_agent, "_FIRST_PAUSE_SECONDS", 0.01)
     agent = mock.Mock(options=mock.Mock(datacenter="dc1", node_name="c1"))
-    agent.gossip.members.return_value = [REAL, INVENTED]
+    agent.gossip.servers.return_value = [REAL, INVENTED]
     agent.mode.call_unmetered = mock.AsyncMock(side_effect=hold)
     task = asyncio.create_task(run(agent))
     try:
