@@ -123,12 +123,13 @@ def test_git_takes_all_exported_keys_despite_the_ignores_of_a_repository(tmp_pat
 @pytest.mark.parametrize("directory", [".", "cluster", "a/b"])
 def test_git_takes_a_whole_export_in_the_directory_of_init(tmp_path: Path, directory: str, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
-    Path(".gitignore").write_text("config/\n")
+    Path(".gitignore").write_text("config/\nbuild/\nservice-*\n")
     ignore_secrets()
     objects = {
         "kv": [{"Name": "app/a", "Flags": 1, "Value": b""}, {"Name": "app/b.key", "Flags": 0, "Value": b""}],
         "policies": [{"Name": "secrets", "Rules": ""}],
         "roles": [{"Name": "k8s-cluster"}],
+        "queries": [{"Name": "build/cache"}],
         "config": [{"Kind": "service-defaults", "Name": "web"}],
     }
     files = build_files(objects) | {"apply.hcl": b""}

@@ -22,7 +22,9 @@ _GIT_FILES: Final = {
     ".gitignore": b"# apply -prune would delete a key whose file git ignores.\n![!.#]*\n*~\n*.bak\n*.orig\n*.rej\n",
 }
 _IGNORE_FILE: Final = ".gitignore"
-_TRACKED: Final = (SCOPE_FILE, KEY_LIST, *(f"{name}/{end}" for name in KINDS for end in ("", "**/[!.#]*.hcl", "**/[!.#]*.json")))
+_BELOW_KIND: Final = ("", "**/[!.#]*/", "**/[!.#]*.hcl", "**/[!.#]*.json")
+"""Patterns for a kind's directory, its subdirectories and its files. Git does not look into an ignored directory."""
+_TRACKED: Final = (SCOPE_FILE, KEY_LIST, *(f"{name}/{pattern}" for name in KINDS for pattern in _BELOW_KIND))
 _IGNORE_RULES: Final = b"# apply -prune would delete an object whose file git ignores.\n" + b"".join(
     f"!/{pattern}\n".encode() for pattern in _TRACKED
 )
