@@ -11,6 +11,7 @@ import subprocess
 import zlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -69,6 +70,7 @@ def derive_seed(text: str) -> int:
     return 100_000 + zlib.crc32(text.encode()) % 800_000
 
 
+@cache
 def has_changed(*paths: str) -> bool:
     """Return whether any of these paths differs from the previous release, or the clone does not have that release."""
     command = ["git", "diff", "--quiet", PREVIOUS_COMMIT, "--", *paths]

@@ -92,6 +92,7 @@ _LABEL: Final = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 # A last label of digits is a mistyped IP address.
 _DNS_NAME: Final = re.compile(rf"(?=.{{1,253}}\Z)(?:{_LABEL}\.)*(?!\d+\Z){_LABEL}")
 _DIRECTORY: Final = re.compile(r"(?:/[\w.@:+-]+)+")
+_ATTRIBUTES_FILE: Final = ".gitattributes"
 _DEFAULTS: Final = Cluster(())
 
 _ENVIRONMENT: Final = """\
@@ -626,6 +627,7 @@ def _create_initial_files(cluster: Cluster, clients: Mapping[str, str], ca: Ca, 
     roles = _list_roles(cluster, clients)
     files |= {Path(host, SITE_FILE): format_site(role).encode() for host, role in roles.items()}
     operator = _OPERATOR + cluster.suffix
+    files[Path(operator, _ATTRIBUTES_FILE)] = b"# A shell cannot run scripts with CRLF line ends.\n*.sh text eol=lf\n"
     foreign = ca.find_distrust()
     steps = []
     for directory, role in (roles | dict.fromkeys((operator, _PROMETHEUS + cluster.suffix), "cli")).items():
@@ -891,7 +893,7 @@ def _describe(cluster: Cluster, changes: _Changes, report: Sequence[str]) -> str
         lines += [f"      {path}" for path in changes.kept] + [""]
     is_writable = Path(cluster.backup_dir).is_relative_to(Path(_DEFAULTS.backup_dir).parent)
     # The steps would hide the report. But they have the line for the unit, which a changed -backup-dir may need.
-    if is_writable and all(path.name in (SITE_FILE, "copy.sh") for path in changes.created):
+    if is_writable and all(path.name in (SITE_FILE, "copy.sh", _ATTRIBUTES_FILE) for path in changes.created):
         return "\n".join([*lines, *report]).rstrip()
     steps = _NEXT_STEPS.format(
         program=program_name(),

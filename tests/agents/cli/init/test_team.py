@@ -81,6 +81,15 @@ def test_git_stages_no_secret_of_a_failed_run(
     assert "a/tls/agent.pem" in list_staged(tmp_path)
 
 
+def test_scripts_work_in_a_checkout_with_windows_line_ends(tmp_path: Path) -> None:
+    init(tmp_path, fresh_address())
+    (tmp_path / "operator/site.sh").write_text("export CONSUL_HTTP_ADDR=tunnel\n")
+    list_staged(tmp_path)
+    script = 'git -c core.autocrlf=true checkout-index -a --prefix=clone/ && . clone/operator/env.sh && echo "$CONSUL_HTTP_ADDR"'
+    assert subprocess.check_output(["bash", "-c", script], cwd=tmp_path, env={"PATH": os.environ["PATH"]}) == b"tunnel\n"
+    assert (tmp_path / "clone/operator/copy.sh").read_bytes() == (tmp_path / "operator/copy.sh").read_bytes()
+
+
 def test_existing_gitignore_is_extended_once(tmp_path: Path) -> None:
     host, file = fresh_address(), tmp_path / ".gitignore"
     init(tmp_path, host)
