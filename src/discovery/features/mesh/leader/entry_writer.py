@@ -182,21 +182,28 @@ async def report_oversized(server: ServerContext) -> None:
             return
         watch = server.reader.watches.watch((CONFIG_ENTRIES,))
         changed = asyncio.Event()
-        pauses = Pauses()
-        found = set()
         try:
             watch.on_fire(changed.set)
-            for kind, name, excess in find_oversized(rows, server.options.datacenter):
-                if excess:
-                    found.add((kind, name))
-                if excess and (kind, name) not in reported:
-                    values = fields(kind=kind, name=name[:200], problem=excess)
-                    server.log.warning("stored configuration is above a limit, delete or shrink it", extra=values)
-                await pauses.pause_if_due()
-            reported = found
+            reported = await _log_oversized(server, find_oversized(rows, server.options.datacenter), reported)
             pause_seconds = _SCAN_PAUSE_SECONDS + len(rows) / _SCANNED_PER_SECOND if rows else 0
             del rows
             await asyncio.sleep(pause_seconds)
             await changed.wait()
         finally:
             watch.cancel()
+
+
+async def _log_oversized(
+    server: ServerContext, objects: Iterable[tuple[str, str, str]], reported: set[tuple[str, str]]
+) -> set[tuple[str, str]]:
+    """Return the kind and name of each object with an excess, and log those that are not in `reported`."""
+    pauses = Pauses()
+    found = set()
+    for kind, name, excess in objects:
+        if excess:
+            found.add((kind, name))
+        if excess and (kind, name) not in reported:
+            values = fields(kind=kind, name=name[:200], problem=excess)
+            server.log.warning("stored configuration is above a limit, delete or shrink it", extra=values)
+        await pauses.pause_if_due()
+    return found
