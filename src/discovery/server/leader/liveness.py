@@ -38,6 +38,8 @@ _VALID_SECONDS: Final = 3.0
 
 In a large pool, the lifetime grows by as much as gossip's suspicion timeout, so that clients can report less often.
 """
+_LASTING_SECONDS: Final = 2.5
+"""Time after which a reporter is lasting. Reports are a second apart, so with a whole number, jitter would decide."""
 _EXPIRY_CHECK_SECONDS: Final = 0.5
 _MIN_CLIENTS: Final = 3
 _CLIENTS_PER_REPORTER: Final = 10
@@ -150,7 +152,7 @@ class LivenessReports:
         self._quiet_clients.discard(node.node)
         if self.stopped.pop(node.node, None) is not None:
             self._recheck(node.node)
-        if now - first_at >= _VALID_SECONDS + extra_seconds:
+        if now - first_at >= _LASTING_SECONDS + extra_seconds:
             self._lasting.add(node.node)
             if self._timer is None:
                 self._watch_expiry()
