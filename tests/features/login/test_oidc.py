@@ -12,7 +12,7 @@ import pytest
 
 from discovery.base.errors import InvalidRequest
 from discovery.features.login.methods import pending_logins, signing_keys
-from discovery.features.login.methods.config import check_method
+from discovery.features.login.methods.config import check_method, read_oidc_config
 from discovery.features.login.methods.json_client import ProviderUnavailable
 from discovery.features.login.methods.pending_logins import PendingLogin, PendingLogins
 from discovery.model.acl import AuthMethod
@@ -402,6 +402,14 @@ async def test_invalid_settings_are_refused(config: dict[str, Any], reason: str)
     settings = build_method("https://a", "", **config)["Config"]
     with pytest.raises(InvalidRequest, match=reason):
         await check_method(AuthMethod(type="oidc", config=settings, max_token_ttl=Duration.parse("1h") if config else None))
+
+
+@pytest.mark.parametrize("unset", [None, "", [], {}])
+async def test_unset_setting_of_a_later_consul_is_ignored(unset: object) -> None:
+    settings = build_method("https://a", "", OIDCLogoutURL=unset)["Config"]
+    method = AuthMethod(type="oidc", config=settings, max_token_ttl=Duration.parse("1h"))
+    await check_method(method)
+    assert read_oidc_config(method).discovery_url == "https://a"
 
 
 async def test_waiting_logins_share_one_failed_fetch(monkeypatch: pytest.MonkeyPatch) -> None:

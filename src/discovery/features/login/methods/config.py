@@ -143,8 +143,8 @@ def read_kubernetes_config(method: AuthMethod) -> KubernetesConfig:
 
 
 def _convert[T: msgspec.Struct](method: AuthMethod, config_type: type[T]) -> T:
-    # Consul stores unset values as null.
-    given = {name: value for name, value in (method.config or {}).items() if value is not None}
+    # The Go client sends all settings that it knows, including those of later releases. Unset ones are null or empty.
+    given = {name: value for name, value in (method.config or {}).items() if value not in (None, "", [], {})}
     try:
         return msgspec.convert(match_fields(given, config_type), config_type, dec_hook=decode_duration, strict=False)
     except (msgspec.ValidationError, InvalidDuration) as error:
