@@ -31,7 +31,8 @@ def all_pages(browser: BrowserContext, guarded: Guarded) -> list[str]:
     """Return the pages that the tabs lead to, and the first row of each list."""
     found = {("services", 1, ""): "services"}
     with browser.new_page() as page:
-        tab, queue = Tab(page), ["services"]
+        # The first service of the list may be outside the mesh, and then has fewer tabs.
+        tab, queue = Tab(page), ["services/payments", "services"]
         while queue:
             guarded.open(tab, queue.pop(0))
             wait_until_loaded(tab)
