@@ -19,6 +19,8 @@ from .conftest import Account
 __all__ = ["reference"]
 
 TOOLS = Path(__file__).parent / "python"
+TOOLS_PYTHON = "python3.14"
+"""ConnectorX, through which Polars reads, has no build for Python 3.15 yet."""
 INSTANCES = "SELECT port, tags, meta->>'zone' AS zone FROM instances ORDER BY port"
 VALUES = """SELECT n, n::int8 AS long, n / 2.0::float8 AS half, n > 1 AS flag, nullif('é' || n, 'é2') AS word, 1.50 AS exact,
     ARRAY['a', 'b c'] AS list, '{"a":1}'::json AS map, convert_to('x', 'UTF8') AS data, to_timestamp(n) AS moment,
@@ -113,11 +115,16 @@ def build_uri(account: Account) -> str:
     return f"postgresql://test:{account.token}@{agent.address}:{agent.port}/discovery?sslmode=require"
 
 
+def install_tools() -> Path:
+    return install_python_client("tools", TOOLS, str(find(TOOLS_PYTHON)))
+
+
 def run_tool(*arguments: str, **variables: str) -> str:
-    return run(install_python_client("tools", TOOLS), TOOLS / "tools.py", *arguments, directory=None, **variables)
+    return run(install_tools(), TOOLS / "tools.py", *arguments, directory=None, **variables)
 
 
 @pytest.mark.long
+@needs(TOOLS_PYTHON)
 @pytest.mark.parametrize("tool", ["polars", "adbc"])
 def test_data_frame_equals_that_from_postgresql(account: Account, reference: str, tool: str) -> None:
     server = "postgresql://{user}@{host}:{port}/{dbname}".format_map(psycopg.conninfo.conninfo_to_dict(reference))
@@ -127,11 +134,12 @@ def test_data_frame_equals_that_from_postgresql(account: Account, reference: str
 
 
 @pytest.mark.long
+@needs(TOOLS_PYTHON)
 def test_pgcli_completes_names_and_uses_the_local_time_zone(account: Account, tmp_path: Path) -> None:
     variables = {"XDG_CONFIG_HOME": str(tmp_path), "TZ": "Europe/Berlin"}
     texts = ("SELECT * FROM insta", "SELECT * FROM kv WHERE lock_i")
     tables, columns = run_tool("pgcli", build_uri(account), *texts, **variables).splitlines()
     assert (tables.split()[0], columns.split()[0]) == ("instances", "lock_index")
-    program = install_python_client("tools", TOOLS).with_name("pgcli")
+    program = install_tools().with_name("pgcli")
     output = run(program, build_uri(account), "-c", "SELECT to_timestamp(0)", directory=None, **variables)
     assert "1970-01-01 01:00:00+01" in output

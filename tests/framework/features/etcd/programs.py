@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import venv
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -25,14 +24,14 @@ def run(*command: str | Path, directory: Path | None = None, **variables: str) -
     return done.stdout
 
 
-def install_python_client(name: str, locks: Path = PYTHON_CLIENTS) -> Path:
+def install_python_client(name: str, locks: Path = PYTHON_CLIENTS, base_python: str = sys.executable) -> Path:
     """Install the packages of `LOCKS/NAME.lock` in a cached environment of their own, and return its interpreter."""
     lock = locks / f"{name}.lock"
-    digest = hashlib.sha256(lock.read_bytes() + sys.version.encode()).hexdigest()[:12]
+    digest = hashlib.sha256(lock.read_bytes() + run(base_python, "-VV").encode()).hexdigest()[:12]
     directory = CACHE / f"{name}-{digest}"
     python, complete = directory / "bin/python", directory / "complete"
     if not (complete.exists() and python.exists()):
-        venv.create(directory, clear=True, symlinks=True)
+        run(base_python, "-m", "venv", "--clear", "--without-pip", directory)
         with package_registries():
             run(sys.executable, "-m", "pip", "--python", python, "install", "--no-deps", "--no-compile", "--requirement", lock)
         complete.touch()
