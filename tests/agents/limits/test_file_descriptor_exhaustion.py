@@ -1,6 +1,7 @@
 """A real agent without free file descriptors, and one whose clients leak connections."""
 
 import resource
+import select
 import socket
 import ssl
 from collections.abc import Iterator
@@ -92,9 +93,16 @@ def test_connections_that_never_sent_a_byte_lock_out_no_other(agent: Agent, port
             clients.enter_context(socket.create_connection(clients.target, TIMEOUT_SECONDS, clients.source)) for _ in range(count)
         ]
         call(clients.connect())
-        # A connection takes a place only after its TLS handshake.
-        if port == HTTP_PORT:
-            assert_closed(leaked[0])
+        assert select.select(leaked, [], [], 0)[0] == []
+
+
+@pytest.mark.parametrize("port", [HTTP_PORT, HTTPS_PORT])
+def test_slow_client_keeps_its_new_connections_at_the_limit(agent: Agent, port: int) -> None:
+    """A client does not repeat a request that fails on a new connection."""
+    with Clients(agent, port) as clients:
+        unused = [clients.connect() for _ in range(2 * LIMIT)]
+        for connection in reversed(unused):
+            call(connection)
 
 
 def test_checks_keep_their_status_without_file_descriptors(agent: Agent) -> None:

@@ -71,7 +71,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.listeners.tls_listener import measure_connection
 
 from .aiohttp_bridge import AiohttpBridge, LazyServer, encode_part, encode_start
-from .base import HEAD_TIMEOUT_SECONDS, IDLE_TIMEOUT_SECONDS, LATE_WRITE, BaseConnection
+from .base import IDLE_TIMEOUT_SECONDS, LATE_WRITE, BaseConnection
 from .exchange import Exchange, ResponseState
 from .limits import ConnectionLimits
 
@@ -187,26 +187,31 @@ class ConnectionFactory:
             self.guard.audit.finish_all()
 
 
+def _starts_blocking_query(data: bytes) -> bool:
+    method, _, target = data.partition(b"\r\n")[0].decode("latin-1").partition(" ")
+    return is_blocking_query(method, target)
+
+
 class Connection(BaseConnection):
     """Connection of one client."""
 
     __slots__ = (
         "_aiohttp", "_awaits_admission", "_counted_bytes", "_event", "_fast_path", "_guard", "_idle_bytes", "_is_counted",
         "_is_deferred", "_is_watch", "_record", "_request_bytes", "_shared", "_watched_key", "exchange",
-        "has_had_request",
     )  # fmt: skip
 
     def __init__(self, shared: ConnectionFactory) -> None:
         super().__init__(Reservation(descriptors=1))
         self._idle_bytes = self._request_bytes = self._counted_bytes = 0
         """Parts of the reservation: the connection, its latest request, and its buffers."""
-        self._is_watch = self.has_had_request = False
+        self._is_watch = False
         self._watched_key = ""
         self._shared = shared
         self._fast_path = shared.fast_path
         self._guard = shared.guard
-        self._awaits_admission = False
-        """Whether the connection exceeds the limit on open connections, so that its first request may have to wait."""
+        self._accepts_requests = False
+        self._awaits_admission = True
+        """Whether the first request has yet to arrive, or waits because of the limit on open connections."""
         self._is_deferred = False
         """Whether buffered requests are waiting for the scheduler to give this client CPU time (`_process_later`)."""
         self._aiohttp: AiohttpBridge | None = None
@@ -228,11 +233,6 @@ class Connection(BaseConnection):
             # A TCP connection that was reset has no address. Its requests would get the permissions of a socket file's client.
             self._drop()
             return
-        if not self._shared.limits.admit(self):
-            # The decision waits for the first request, which may be a blocking query.
-            self._awaits_admission = True
-            self._accepts_requests = False
-            self._set_deadline(HEAD_TIMEOUT_SECONDS)
         self._idle_bytes = measure_connection(transport)
         self._count_as_idle()
 
@@ -242,11 +242,10 @@ class Connection(BaseConnection):
             self._reservation.hold(Owner(self.remote, "HTTP connections"), self._idle_bytes + self._counted_bytes, self._give_way)
 
     def _await_admission(self, data: bytes) -> None:
-        """Process the first data of a connection beyond its client's limit, now or when there is a place."""
+        """Process the first data of the connection, now or when its client's limit has a place."""
         is_first = not self._unread
         self._unread += data
-        method, _, target = data.partition(b"\r\n")[0].decode("latin-1").partition(" ")
-        if is_first and is_blocking_query(method, target):
+        if is_first and (self._shared.limits.admit(self) or _starts_blocking_query(data)):
             self.end_wait(is_admitted=True)
             return
         if is_first:
@@ -811,7 +810,6 @@ class Connection(BaseConnection):
         self._is_counted = False
         if exchange is not None and exchange.holds is not None:
             exchange.holds.close()
-        self.has_had_request = True
         self._reservation.is_pinned = False
         if self._accepts_requests:
             self._await_request()

@@ -3,6 +3,9 @@
 A connection that has carried a blocking query does not count, because one application's watches would lock out the others on its
 host. The budget for requests bounds these connections (`tasks/request_budget.py`).
 
+A connection counts only from its first request. Before that, it must not be closed to make room, because a client repeats a
+request only if it has used the connection before.
+
 A watch begins with a request that does not block, so an application that starts thousands of watches exceeds the limit for a
 moment. Its excess connections wait until others have become watches, have closed or are idle.
 """
@@ -32,7 +35,6 @@ _LEAKED_SECONDS: Final = 60.0
 class CountedConnection(Protocol):
     remote: str
     idle_since: float
-    has_had_request: bool
 
     def close_if_idle(self) -> bool: ...
 
@@ -103,7 +105,7 @@ class ConnectionLimits:
         is_stalled = now >= queue.progress_at + PATIENCE_SECONDS
         # All applications on a host share one address, so one that leaks connections would otherwise lock out the others.
         admitted = sorted(self._admitted.get(remote, ()), key=lambda each: each.idle_since)
-        idle = (each for each in admitted if is_stalled or now >= _compute_idle_time(each))
+        idle = (each for each in admitted if is_stalled or now >= each.idle_since + _IDLE_SECONDS)
         for _ in range(len(waiting)):
             # Taking both ends in turn serves a heartbeat that arrives after a burst, and still lets no request wait forever.
             end = -1 if queue.takes_newest else 0
@@ -121,7 +123,7 @@ class ConnectionLimits:
         if waiting:
             deadlines = [queue.progress_at + PATIENCE_SECONDS, queue.progress_at + 2 * PATIENCE_SECONDS]
             # A connection that is busy now cannot be idle sooner than this, so the end of a request need not be reported.
-            deadlines += [now + _IDLE_SECONDS, *map(_compute_idle_time, admitted)]
+            deadlines += [now + _IDLE_SECONDS, *(each.idle_since + _IDLE_SECONDS for each in admitted)]
             due_at = min(each for each in deadlines if each > now)
             queue.timer = loop.call_at(due_at, self._serve, remote, due_at)
         else:
@@ -142,9 +144,3 @@ class ConnectionLimits:
                 )
             self.release(closed)
         return True
-
-
-def _compute_idle_time(connection: CountedConnection) -> float:
-    """Return the time from which a connection may be closed for a new one, unless it is in use."""
-    # A client repeats a request only if a connection that it has used before closes, so a new one gets more time.
-    return connection.idle_since + (_IDLE_SECONDS if connection.has_had_request else PATIENCE_SECONDS)

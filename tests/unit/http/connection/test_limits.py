@@ -19,7 +19,6 @@ STEP_SECONDS = 0.05
 class FakeConnection:
     remote: str = "10.0.0.1"
     idle_since: float = 0
-    has_had_request: bool = True
     is_idle: bool = False
     is_closed: bool = False
     is_admitted: bool | None = None
@@ -72,11 +71,10 @@ def test_only_the_oldest_idle_connections_make_room(port: Port, limit: int, clos
     assert [each.idle_since for each in connections if each.is_closed] == closed
 
 
-@pytest.mark.parametrize(("has_had_request", "seconds"), [(True, 0.1), (False, PATIENCE_SECONDS)])
-def test_idle_connection_has_time_for_its_next_request(port: Port, has_had_request: bool, seconds: float) -> None:
-    port.fill(1, idle := FakeConnection(idle_since=START_SECONDS, has_had_request=has_had_request, is_idle=True))
+def test_idle_connection_has_time_for_its_next_request(port: Port) -> None:
+    port.fill(1, idle := FakeConnection(idle_since=START_SECONDS, is_idle=True))
     waiting = port.enqueue()
-    port.wait(seconds - STEP_SECONDS)
+    port.wait(0.1 - STEP_SECONDS)
     assert (idle.is_closed, waiting.is_admitted) == (False, None)
     port.wait(2 * STEP_SECONDS)
     assert (idle.is_closed, waiting.is_admitted) == (True, True)
