@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import re
 import subprocess
 import urllib.request
@@ -82,8 +83,10 @@ def test_prometheus_lists_1000_services_and_keeps_them_without_servers(tmp_path:
 @needs("prometheus-upstream")
 @pytest.mark.parametrize("scheme", ["http", "https"])
 def test_prometheus_watches_2000_services_through_one_client(
-    tmp_path: Path, start: Start, capfd: pytest.CaptureFixture[str], scheme: str
+    tmp_path: Path, start: Start, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, scheme: str
 ) -> None:
+    # The agents use OpenSSL's defaults. If a machine prefers P-384, this Prometheus is too slow for 2,000 handshakes in time.
+    monkeypatch.setenv("OPENSSL_CONF", os.devnull)
     server_host, client_host = fresh_address(), fresh_address()
     init(tmp_path, f"-client={client_host}", server_host)
     token = (tmp_path / "operator/management.token").read_text().strip()
