@@ -234,13 +234,16 @@ class ChangeFeed:
                 seen.add((table, key))
                 for objects, row in ((before, old), (after, table.rows.get(key))):
                     objects.update((each[0][:2], each) for each in (table.list_objects(key, row) if row else ()))
+        has_objects = bool(seen)
+        # A large deletion may run on a server that is short of memory.
+        seen.clear()
         for position, (identity, (name, _)) in enumerate((before | after).items()):
             if position & _STEP_MASK == _STEP_MASK:
                 yield
             if before.get(identity) != after.get(identity):
                 change = ObjectChange(index, self.time, name, identity in before, identity in after, author)
                 self._objects.add([change], [estimate_texts(name)])
-        return bool(seen)
+        return has_objects
 
     def list_objects_after(self, index: int) -> list[ObjectChange] | None:
         """Return the changes of named objects after `index`, oldest first.
