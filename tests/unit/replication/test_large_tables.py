@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from discovery.base.errors import TooLarge
 from discovery.features.etcd.state import operations as o
+from discovery.model.commands import UseExclusiveNames
 from discovery.replication.snapshots import SnapshotPolicy
 from discovery.state.snapshot import InvalidSnapshot, Snapshot, read_rows
 from discovery.state.store import StateStore, pass_verified, verify_backup, verify_snapshot
@@ -161,6 +162,15 @@ def test_table_of_largest_rows_can_be_loaded(section: str) -> None:
     assert len(list_rows(restored, section)) == len(list_rows(source, section)) or section.startswith("range_")
 
 
+def create_claims() -> StateStore:
+    """Return a store whose claims to an exclusive name are larger than a frame."""
+    store = StateStore(SCHEMA)
+    ids = [f"{number:02}".ljust(MAX_TEXT, "x") for number in range(FRAME_BYTES // MAX_TEXT + 2)]
+    instances = [registration("n1", service=service(each, service="db", meta={"exclusive": "true"})) for each in ids]
+    assert not any(store.apply([UseExclusiveNames(), *instances]))
+    return store
+
+
 def create_checks(count: int) -> StateStore:
     """Return a store with checks that each repeat 131 kB of tags."""
     store = StateStore(SCHEMA)
@@ -219,7 +229,8 @@ async def pass_through_servers(directory: Path, source: StateStore, section: str
     split_cases(short=["checks"], long=[name for name in SECTIONS if name != "checks" and not name.startswith("range_")]),
 )
 async def test_servers_save_restore_restart_and_send_each_table(tmp_path: Path, section: str) -> None:
-    source = fill_table(section)
+    # The leader removes claims that have no instance.
+    source = create_claims() if section == "claims" else fill_table(section)
     if section == "services":
         # The leader removes a node that has this check but is not a member.
         assert source.apply([deregistration("n1", check="serfHealth")]) == [None]
