@@ -125,8 +125,10 @@ def test_server_follows_and_leads_servers_on_x86_64(python: Path, cluster: Range
 
     make_leader(cluster, arm)
     sample_data.verify(arm, earlier, local=False)
+    policy = arm.http("PUT", "/v1/acl/policy", {"Name": "denied", "Rules": 'key "denied" { policy = "deny" }'})
+    token = arm.http("PUT", "/v1/acl/token", {"Policies": [{"ID": policy["ID"]}]})
+    assert arm.status_of("PUT", f"/v1/kv/denied?token={token['SecretID']}", b"")[0] == 403
     responses = complete_data.write(cluster, "in-arm")
-    assert arm.status_of("PUT", "/v1/kv/denied?token=anonymous", b"")[0] == 403
     for tcp in (False, True):
         assert [str(record.rdata) for record in arm.dns("from-x86.service.consul", tcp=tcp).rr] == ["192.0.2.1"]
     query = "SELECT node FROM instances WHERE service = 'in-arm'"
