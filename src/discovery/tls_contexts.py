@@ -12,13 +12,16 @@ Source: `Certificate.Verify` in Go's `crypto/x509`, and `LoadCAs` in Consul's `t
 import contextlib
 import os
 import ssl
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
+lazy import ctypes
 lazy import tempfile
 
 from discovery.syntax.pem import extract_blocks
 
+_MFD_CLOEXEC: Final = 1
 _REASONS: Final = {
     "KEY_VALUES_MISMATCH": "the key does not belong to the certificate",
     "NO_CERTIFICATE_OR_CRL_FOUND": "it holds no certificate in PEM",
@@ -85,9 +88,19 @@ def list_ca_files(ca_path: str) -> list[Path]:
 @contextlib.contextmanager
 def provide_file(content: bytes) -> Iterator[str]:
     """Yield the path of a file with this content, because OpenSSL reads only files. It is in memory, if the system allows it."""
-    has_memory_files = hasattr(os, "memfd_create") and Path("/proc/self/fd").exists()
+    has_memory_files = sys.platform == "linux" and Path("/proc/self/fd").exists()
     # A temporary file can be read by the current user only, and exists for a moment.
-    with open(os.memfd_create("certificate"), "wb") if has_memory_files else tempfile.NamedTemporaryFile() as file:
+    with open(_create_memory_file(), "wb") if has_memory_files else tempfile.NamedTemporaryFile() as file:
         file.write(content)
         file.flush()
         yield f"/proc/self/fd/{file.fileno()}" if has_memory_files else file.name
+
+
+def _create_memory_file() -> int:
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create("certificate")
+    # The Python of our packages lacks that function. A temporary file would put keys on a disk, which may also be read-only.
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"certificate", _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -350,13 +351,15 @@ async def test_failed_reload_keeps_old_certificate(certificates: Certificates) -
 
 
 @pytest.mark.parametrize("layout", ["ca_file", "ca_path", "key in cert_file"])
-@pytest.mark.parametrize("has_memory_files", [True, False])
+@pytest.mark.parametrize("platform", ["linux", "darwin"])
 async def test_child_process_needs_none_of_the_files(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, layout: str, has_memory_files: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, layout: str, platform: str
 ) -> None:
-    if not has_memory_files:
-        # Some builds of Python, such as that of conda-forge, lack it anyway.
+    monkeypatch.setattr("discovery.tls_contexts.sys", SimpleNamespace(platform=platform), raising=False)
+    if platform == "linux":
+        # The agent needs no writable temporary directory, even with the Python of the packages.
         monkeypatch.delattr(os, "memfd_create", raising=False)
+        monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
     (directory := tmp_path / "authorities").mkdir()
     first, second = Ca(directory, "first"), Ca(directory, "second")
     cert_file, key_file = first.issue("server", SERVER)
