@@ -14,6 +14,7 @@ import os
 import ssl
 import sys
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Final
 lazy import ctypes
@@ -100,7 +101,13 @@ def _create_memory_file() -> int:
     if hasattr(os, "memfd_create"):
         return os.memfd_create("certificate")
     # The Python of our packages lacks that function. A temporary file would put keys on a disk, which may also be read-only.
-    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"certificate", _MFD_CLOEXEC)
+    descriptor: int = _load_libc().memfd_create(b"certificate", _MFD_CLOEXEC)
     if descriptor < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return descriptor
+
+
+@cache
+def _load_libc() -> ctypes.CDLL:
+    # Each instance has reference cycles.
+    return ctypes.CDLL(None, use_errno=True)
