@@ -3,8 +3,8 @@
 A connection that has carried a blocking query does not count, because one application's watches would lock out the others on its
 host. The budget for requests bounds these connections (`tasks/request_budget.py`).
 
-A connection counts only from its first request. Before that, it must not be closed to make room, because a client repeats a
-request only if it has used the connection before.
+A connection counts only from its first request. Before that, it must not be closed to admit another one, because HTTP clients
+retry a failed request only on a reused connection.
 
 A watch begins with a request that does not block, so an application that starts thousands of watches exceeds the limit for a
 moment. Its excess connections wait until others have become watches, have closed or are idle.
