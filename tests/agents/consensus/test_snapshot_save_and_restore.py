@@ -14,7 +14,6 @@ import pytest
 
 from tests.framework.agents import SHORT_TIMEOUTS, Agent, Cluster, running
 from tests.framework.certificates import Ca
-from tests.framework.plugins.tiers import split_cases
 from tests.framework.samples.archives import make_archive, member
 from tests.framework.waiting import until
 
@@ -59,7 +58,8 @@ def test_archive_is_restored_through_any_agent_but_not_if_cut_off(cluster: Clust
 
 
 # The next test shows that a client agent passes an archive on without keeping it.
-@pytest.mark.parametrize("role", split_cases(short=["leader"], long=["client"]))
+@pytest.mark.long
+@pytest.mark.parametrize("role", ["leader", "client"])
 @pytest.mark.processes("memory")
 def test_small_archive_with_much_content_needs_little_memory(cluster: Cluster, role: str) -> None:
     agent = roles(cluster)[role]
@@ -75,6 +75,7 @@ def test_small_archive_with_much_content_needs_little_memory(cluster: Cluster, r
     assert agent.get("before") == b"1"
 
 
+@pytest.mark.long
 @pytest.mark.processes("memory")
 def test_large_archive_passes_all_agents_without_much_memory(cluster: Cluster, tmp_path: Path) -> None:
     agents, value = roles(cluster), random.Random(1).randbytes(500_000)

@@ -122,8 +122,9 @@ def wait_for_instances(agent: Agent) -> None:
     until(lambda: len(agent.dns("_web._tcp.service.consul", "SRV").rr) == 3, f"{agent.name} to return all instances")
 
 
+@pytest.mark.long
 @pytest.mark.skipif(shutil.which("haproxy", path="/usr/sbin:/usr/bin:/sbin:/bin") is None, reason="haproxy is not installed")
-@pytest.mark.parametrize("signal_number", [pytest.param(signal.SIGTERM, marks=pytest.mark.long), signal.SIGKILL])
+@pytest.mark.parametrize("signal_number", [signal.SIGTERM, signal.SIGKILL])
 def test_haproxy_requests_succeed_while_agents_restart(tmp_path: Path, signal_number: signal.Signals) -> None:
     with running(Cluster(tmp_path, 3, clients=3)) as cluster, ExitStack() as stack:
         for client in cluster.clients:

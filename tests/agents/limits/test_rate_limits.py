@@ -38,6 +38,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield started
 
 
+@pytest.mark.long
 @pytest.mark.processes("other programs")
 def test_fast_client_disturbs_neither_others_nor_the_cluster(cluster: Cluster) -> None:
     leader = cluster.leader()

@@ -38,6 +38,7 @@ def count_reads(server: Agent) -> float:
     return float(found[1])
 
 
+@pytest.mark.long
 def test_unread_lists_need_limited_memory(tmp_path: Path) -> None:
     """All these lists together would need 400 MB before they are encoded."""
     with running(Cluster(tmp_path, 1, flags=[PROMETHEUS])) as cluster, ExitStack() as stack:
@@ -53,6 +54,7 @@ def test_unread_lists_need_limited_memory(tmp_path: Path) -> None:
         assert server.read_peak_megabytes() - before < 128
 
 
+@pytest.mark.long
 def test_unread_forwarded_lists_close_their_connection(tmp_path: Path) -> None:
     """A follower has its own copy of each reply. All of them together would need 1 GB."""
     with running(Cluster(tmp_path, 2)) as cluster:

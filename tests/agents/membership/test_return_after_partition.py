@@ -28,7 +28,7 @@ def is_alive(observer: Agent, agent: Agent) -> bool:
     return any((each["Name"], each["Status"]) == (agent.name, ALIVE) for each in observer.http("GET", "/v1/agent/members"))
 
 
-@pytest.mark.parametrize("seconds", split_cases(short=[1, 20, 45], long=[*range(2, 20, 3), *range(23, 45, 3), 100]))
+@pytest.mark.parametrize("seconds", split_cases(short=[20], long=[1, *range(2, 20, 3), *range(23, 45, 3), 45, 100]))
 @pytest.mark.parametrize("role", ["client", "server"])
 def test_services_are_healthy_soon_after_a_partition(tmp_path: Path, back_end: BackEnd, role: str, seconds: int) -> None:
     """The partition lasts for `seconds` after the failure. After 30 s, gossip forgets a dead node, and no longer tells it."""

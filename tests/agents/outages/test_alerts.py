@@ -47,7 +47,7 @@ ALERTS = {
     "state differs": (2, {"DiscoveryStateDiffers"}),
 }
 """For each outage, a number of minutes, and alerts that must be firing at that time."""
-SHORT = ["quorum lost", "DNS token denied"]
+SHORT = ["quorum lost"]
 
 
 @pytest.fixture(params=SEEDS[:1], ids="seed{}".format, autouse=True)
@@ -88,7 +88,8 @@ def test_healthy_cluster_raises_no_alert(tmp_path: Path) -> None:
     assert fired == set()
 
 
-@pytest.mark.parametrize("restart", split_cases(short=[(signal.SIGUSR2, 10, 4)], long=[(signal.SIGTERM, 45, 12)]))
+@pytest.mark.long
+@pytest.mark.parametrize("restart", [(signal.SIGUSR2, 10, 4), (signal.SIGTERM, 45, 12)])
 def test_rolling_restart_only_reports_the_election(
     tmp_path: Path, back_end: BackEnd, restart: tuple[signal.Signals, int, int]
 ) -> None:

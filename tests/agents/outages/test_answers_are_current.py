@@ -112,7 +112,7 @@ def test_node_returns_only_with_results_from_after_its_pause(
 # --- Liveness reports --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("direction", split_cases(short=["in", "rejected"], long=["both", "out"]))
+@pytest.mark.parametrize("direction", split_cases(short=["in"], long=["rejected", "both", "out"]))
 @pytest.mark.parametrize("clients", split_cases(short=[3], long=[12]))
 def test_client_with_only_rpc_fails_and_stays_failed(tmp_path: Path, back_end: BackEnd, direction: str, clients: int) -> None:
     with run_cluster(tmp_path, servers=3, clients=clients) as cluster:
@@ -180,7 +180,7 @@ def test_follower_that_cannot_reply_reports_its_true_age(tmp_path: Path, back_en
         until(lambda: int(follower.status_of("GET", "/v1/catalog/nodes?stale")[1]["X-Consul-Lastcontact"]) < 1000, "contact")
 
 
-@pytest.mark.parametrize(("clients", "blocked"), [(2, 1), (5, 2)])
+@pytest.mark.parametrize(("clients", "blocked"), [(2, 1), pytest.param(5, 2, marks=pytest.mark.long)])
 def test_reporters_that_are_not_isolated_stay(tmp_path: Path, clients: int, blocked: int) -> None:
     with run_cluster(tmp_path, clients=clients) as cluster:
         observer, reporters = cluster.clients[-1], cluster.clients[:blocked]
@@ -269,7 +269,7 @@ def test_late_network_does_not_make_an_old_failure_new(tmp_path: Path, back_end:
         assert resolve(observer, "db") == {new.address}
 
 
-@pytest.mark.parametrize("how", [signal.SIGUSR2, signal.SIGTERM])
+@pytest.mark.parametrize("how", split_cases(short=[signal.SIGUSR2], long=[signal.SIGTERM]))
 def test_agent_that_starts_during_a_cut_waits_for_the_other_nodes(tmp_path: Path, back_end: BackEnd, how: signal.Signals) -> None:
     with run_cluster(tmp_path) as cluster:
         observer, other, _ = cluster.clients

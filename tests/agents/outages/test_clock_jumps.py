@@ -95,6 +95,7 @@ def test_expired_signature_of_the_retired_root_causes_no_alarm(agents: tuple[Age
     assert (list_alarms(client), read_days_left(client)) == ([], [3])
 
 
+@pytest.mark.long
 def test_retired_root_is_removed_and_refused_after_six_days(agents: tuple[Agent, Agent], tmp_path: Path) -> None:
     server, _ = agents
     start_on_day(server, 0)

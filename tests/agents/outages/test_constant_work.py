@@ -206,10 +206,11 @@ TRIGGERS: Final[dict[str, tuple[Callable[[Site], object], int, bool]]] = {
     "all restarted": (_restart_all, 0, False),
 }
 """For each trigger: its function, the number of snapshots that it needs, and whether all lookups must succeed."""
+SHORT: Final = ("policy edit", "restore", "server killed", "all restarted")
 
 
 @pytest.mark.parametrize("rate", split_cases(short=[10], long=[1]))
-@pytest.mark.parametrize("trigger", TRIGGERS)
+@pytest.mark.parametrize("trigger", split_cases(short=SHORT, long=[name for name in TRIGGERS if name not in SHORT]))
 def test_recovery_costs_a_fixed_amount(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, work: Counter[str], trigger: str, rate: int
 ) -> None:
@@ -233,7 +234,8 @@ def test_recovery_costs_a_fixed_amount(
         until(lambda: b'"new"' in site.client.status_of("GET", f"{PATH}&stale")[2], "the change to arrive", 2)
 
 
-@pytest.mark.parametrize("rate", split_cases(short=[10], long=[1]))
+@pytest.mark.long
+@pytest.mark.parametrize("rate", [10, 1])
 def test_server_that_returns_first_does_not_get_every_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, work: Counter[str], rate: int
 ) -> None:

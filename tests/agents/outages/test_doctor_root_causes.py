@@ -56,7 +56,7 @@ FIRST_FINDINGS = {
     "servers lost their data": {"client": "error agent: The servers are a new cluster"},
 }
 """Pattern of the first finding, by outage and by the machine on which the command runs."""
-SHORT = ("leader gossip blocked", "leader loses large packets", "leader disk hung")
+SHORT = ("leader gossip blocked",)
 
 
 @pytest.fixture(params=SEEDS[:1], ids="seed{}".format, autouse=True)

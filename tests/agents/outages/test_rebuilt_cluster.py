@@ -12,7 +12,6 @@ from tests.framework.agents import SEEDS, Agent, BackEnd, Cluster, running
 from tests.framework.command_line import run_in_process
 from tests.framework.operations.acls import call
 from tests.framework.operations.init_command import create_agent, init
-from tests.framework.plugins.tiers import split_cases
 from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.virtual.doctor import on_machine_of
 from tests.framework.waiting import until
@@ -51,7 +50,8 @@ def ask_doctor(server: Agent, token: str) -> str:
     return "\n".join(each["Text"] for each in json.loads(result.out))
 
 
-@pytest.mark.parametrize("files", split_cases(short=["shared"], long=["own"]))
+@pytest.mark.long
+@pytest.mark.parametrize("files", ["shared", "own"])
 def test_distrust_ends_ten_minutes_after_the_operator_creates_the_tokens(tmp_path: Path, back_end: BackEnd, files: str) -> None:
     cluster = Cluster(tmp_path, 1, clients=1)
     server, client = cluster.agents

@@ -10,6 +10,7 @@ from tests.framework.certificates import Ca
 from tests.framework.operations.acls import MANAGEMENT, call
 from tests.framework.operations.metrics import METRICS, scrape
 from tests.framework.operations.tls import SERVER_NAME, create_auto_encrypt_agents, files
+from tests.framework.plugins.tiers import split_cases
 from tests.framework.waiting import until
 
 DAY_SECONDS = 86400
@@ -31,7 +32,7 @@ def has_certificate_days(agent: Agent, days: int) -> bool:
     return round(read(agent).get("agent_tls_cert_expiry", 0) / DAY_SECONDS) == days
 
 
-@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize("role", split_cases(short=["leader"], long=["follower"]))
 def test_last_server_reports_lost_quorum_until_it_returns(tmp_path: Path, role: str) -> None:
     with running(Cluster(tmp_path, 3, flags=[METRICS, TIMEOUTS])) as cluster:
         until(lambda: read_autopilot(cluster.leader()) == [1, 1], "a healthy cluster")

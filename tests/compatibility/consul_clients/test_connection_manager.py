@@ -20,6 +20,7 @@ from .go_suite import has_suitable_go
 MODULE = Path(__file__).parent / "connection_manager"
 
 
+@pytest.mark.long
 @pytest.mark.timeout(1200)
 # The library needs a Go compiler. CI has one, and fails if this test is skipped.
 @pytest.mark.skipif(

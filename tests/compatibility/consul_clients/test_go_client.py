@@ -33,6 +33,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.long
 def test_go_client_registers_discovers_and_locks(agent: Agent, tmp_path: Path) -> None:
     with package_registries():
         subprocess.run(["go", "build", "-o", tmp_path / "short", "./short"], cwd=MODULE, check=True)

@@ -186,7 +186,8 @@ def list_identities(agent: Agent) -> set[str]:
     return {each["ServiceName"] for token in request(agent, "GET", "acl/tokens") for each in token.get("ServiceIdentities") or []}
 
 
-@pytest.mark.parametrize("has_acl", [pytest.param(False, marks=pytest.mark.long), True], ids=["open", "acl"])
+@pytest.mark.long
+@pytest.mark.parametrize("has_acl", [False, True], ids=["open", "acl"])
 def test_nomad_finds_its_servers_and_runs_jobs(has_acl: bool, client_settings: dict[str, object], tmp_path: Path) -> None:
     with run_agents(tmp_path, has_acl) as agents, contextlib.ExitStack() as stack:
         token = create_token(agents[0]) if has_acl else ""

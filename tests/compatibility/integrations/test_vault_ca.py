@@ -98,6 +98,7 @@ async def read_root(node: Node) -> str:
     return ca.active(await ca.read_roots(node)).root_cert
 
 
+@pytest.mark.long
 @pytest.mark.effect_of("connect.ca_provider")
 def test_agents_get_certificates_and_survive_a_sealed_vault(tmp_path: Path, vault: Vault) -> None:
     token = vault.call("POST", "auth/token/create", {"policies": ["mesh"], "period": "1h"})["auth"]["client_token"]

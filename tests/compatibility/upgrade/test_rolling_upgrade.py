@@ -127,7 +127,8 @@ def require_tls(agent: Agent, ca: Ca, role: str) -> None:
     agent.flags = (*agent.flags, f"-hcl=tls {{ internal_rpc {{ {files} {verify} }} }}", f"-encrypt={GOSSIP_KEY}")
 
 
-@pytest.mark.parametrize("has_judged_writes", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("has_judged_writes", [False, True])
 def test_upgrade_and_rollback_fail_no_request(tmp_path: Path, previous: Release, has_judged_writes: bool) -> None:
     # With so short a log, a restarted server receives a snapshot from its leader.
     flags = [*sample_data.FLAGS, FREQUENT_SNAPSHOTS, "-hcl=performance { raft_multiplier = 3 }"]

@@ -30,7 +30,8 @@ def stop(agent: Agent) -> None:
     agent.wait()
 
 
-@pytest.mark.parametrize("has_lost_file", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("has_lost_file", [False, True])
 def test_period_begins_when_the_servers_began_to_keep_records(tmp_path: Path, back_end: BackEnd, has_lost_file: bool) -> None:
     """Before that, no server has noted the agents that did not count, or has kept the records of those that are gone."""
     cluster = Cluster(tmp_path, 1, clients=1)

@@ -122,7 +122,8 @@ def test_wrong_gossip_key_is_found_despite_corrected_option(tmp_path: Path, serv
     assert "encrypt will replace that key" in report["warning gossip"]
 
 
-@pytest.mark.parametrize("operations", [pytest.param((INSTALL, USE), marks=pytest.mark.long), (INSTALL, USE, REMOVE)], ids=len)
+@pytest.mark.long
+@pytest.mark.parametrize("operations", [(INSTALL, USE), (INSTALL, USE, REMOVE)], ids=len)
 def test_forged_change_of_keys_is_named_and_can_be_repaired(tmp_path: Path, start: Start, operations: tuple[str, ...]) -> None:
     server = start(Agent(tmp_path, "s1", "-server", "-bootstrap", f"-encrypt={KEY}"))
     client = start(Agent(tmp_path, "client", f"-encrypt={KEY}", f"-retry-join={server.address}"))

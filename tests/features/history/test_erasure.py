@@ -78,6 +78,7 @@ def test_restarted_recorder_shows_no_value_until_it_knows_the_erasures(tmp_path:
         assert not has_leak(client)
 
 
+@pytest.mark.long
 def test_values_do_not_return_from_the_feeds_of_ranges(tmp_path: Path) -> None:
     cluster = RangeCluster(tmp_path, 3, clients=1, flags=[HISTORY])
     server, (behind,) = cluster.servers[0], cluster.clients

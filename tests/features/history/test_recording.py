@@ -194,6 +194,7 @@ def test_development_mode_leaves_no_file(tmp_path: Path) -> None:
         assert not list(tmp_path.rglob("history.db*"))
 
 
+@pytest.mark.long
 @pytest.mark.processes("crashes")
 def test_each_of_10000_transitions_is_recorded_once_or_in_a_gap(tmp_path: Path) -> None:
     """The leader is killed and restarted, and so is a client. All agents record."""

@@ -54,6 +54,7 @@ def test_notes_follow_the_rules_of_their_node_and_wake_blocking_queries(cluster:
     assert "/v1/notes/{node}" in client.http("GET", f"/v1/openapi.json?token={TOKEN}")["paths"]
 
 
+@pytest.mark.long
 def test_notes_survive_a_restore_a_snapshot_and_a_restart(cluster: Cluster) -> None:
     client = cluster.clients[0]
     _, _, backup = client.exchange("GET", f"/v1/snapshot?token={TOKEN}")

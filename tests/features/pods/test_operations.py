@@ -84,6 +84,7 @@ def test_servers_that_are_deleted_at_once_stop_in_turn(servers: StatefulSet, rep
     servers.check()
 
 
+@pytest.mark.long
 def test_servers_of_a_range_stop_in_turn(servers: StatefulSet) -> None:
     servers.install(5)
     servers.client.http("POST", "/v1/operator/range/prefix/writes/", {"Replicas": 3})

@@ -77,7 +77,8 @@ def read_raw(connection: psycopg.Connection[Any], text: str, *parameters: bytes,
     return [(result.error_message, [result.ftype(column) for column in columns]), *rows]
 
 
-@pytest.mark.parametrize("zone", [pytest.param(each, marks=() if "berlin" in each else pytest.mark.long) for each in CHANGES])
+@pytest.mark.long
+@pytest.mark.parametrize("zone", CHANGES)
 def test_results_equal_those_of_postgresql(pair: Pair, zone: str) -> None:
     ours, reference = pair
     for connection in pair:

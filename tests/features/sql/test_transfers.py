@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psycopg
+import pytest
 
 from tests.framework.agents import SHORT_TIMEOUTS, Cluster, running
 from tests.framework.features.sql.agents import SqlAgent, run_sql_agent
@@ -37,6 +38,7 @@ def transfer(agent: SqlAgent, seed: int, stop: threading.Event, commits: list[in
                     raise
 
 
+@pytest.mark.long
 def test_transfers_keep_the_sum_while_leaders_are_killed(tmp_path: Path) -> None:
     with running(Cluster(tmp_path, 3, flags=[SHORT_TIMEOUTS])) as cluster:
         client = SqlAgent(tmp_path, "sql", *(f"-retry-join={server.address}" for server in cluster.servers))

@@ -84,6 +84,7 @@ def test_node_enters_maintenance_and_is_removed_after_failure(own_pair: Cluster,
     expect(tab.names).to_have_text(["s1"])
 
 
+@pytest.mark.long
 def test_leadership_is_transferred_and_its_loss_explained(own_servers: Cluster, tab: Tab) -> None:
     tab.expected_failures = ["500"]
     old, (survivor, new) = own_servers.leader(), own_servers.followers()

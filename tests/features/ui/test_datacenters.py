@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 from playwright.sync_api import Route, expect
 
 from tests.framework.agents import Agent, run_agent
@@ -55,6 +56,7 @@ def go_back_between_steps(tab: Tab) -> None:
     delayed[0].abort()
 
 
+@pytest.mark.long
 def test_reads_and_writes_go_to_selected_datacenter(tab: Tab, agent: Agent, tmp_path: Path) -> None:
     with run_agent(tmp_path, "a.dc2.b", "-server", "-bootstrap", "-datacenter=dc2", f"-retry-join-wan={agent.address}") as remote:
         for server in (agent, remote):

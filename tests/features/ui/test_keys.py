@@ -134,6 +134,7 @@ def test_binary_json_and_largest_values_are_shown_live(tab: Tab, agent: Agent) -
     tab.expect_text("524,287 bytes")
 
 
+@pytest.mark.long
 def test_directory_of_50000_keys_renders_only_visible_rows(tab: Tab, agent: Agent) -> None:
     def write_batch(start: int) -> None:
         agent.http("PUT", "/v1/txn", [{"KV": {"Verb": "set", "Key": f"many/{start + number:05}"}} for number in range(50)])

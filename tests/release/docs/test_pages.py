@@ -20,8 +20,8 @@ PAGES = [
     if read_commands(page.read_text()) and not read_scenario(page).startswith(OWN_TEST)
 ]
 SLOW_PAGES = [
-    *(page for page in PAGES if page.parent.name in ("mesh", "advanced")),
-    *(DOCS / f"operations/{name}.md" for name in ("agents", "deploy", "servers", "tls")),
+    *(page for page in PAGES if page.parent.name in ("mesh", "advanced", "etcd", "operations")),
+    DOCS / "guides/rolling-restart.md",
 ]
 """Pages that start proxies, range processes or many agents, whose behavior other tests cover in CI."""
 

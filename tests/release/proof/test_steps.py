@@ -53,6 +53,7 @@ def test_share_selects_tests_in_pytest() -> None:
     assert all(Share("1/2").contains(nodeid, [file]) for nodeid in nodeids)
 
 
+@pytest.mark.long
 def test_ten_releases_together_run_each_process_twin_once() -> None:
     files = ["tests/agents/catalog", "tests/agents/acl"]
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *files]

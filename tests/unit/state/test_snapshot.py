@@ -21,6 +21,7 @@ from discovery.model import records as m
 from discovery.state.snapshot import FORMAT, InvalidSnapshot, limit_frames, read_rows, split_snapshots
 from discovery.state.store import StateStore, verify_backup, verify_snapshot
 from discovery.syntax.duration import Duration
+from tests.framework.plugins.tiers import split_cases
 from tests.framework.samples.snapshots import HEADER, NO_ROWS, ONE_ROW, SERVICE, frame, restore_commands, restore_store
 from tests.framework.schema import SCHEMA
 
@@ -456,7 +457,7 @@ def fill_large_tables(store: StateStore, kind: str) -> None:
             store.apply([c.KV("set", f"key/{number}", bytes(2000 if kind == "large keys" else 2))])
 
 
-@pytest.mark.parametrize("kind", ["large keys", "small keys", "instances", "etcd"])
+@pytest.mark.parametrize("kind", split_cases(short=["large keys"], long=["small keys", "instances", "etcd"]))
 @pytest.mark.parametrize("through_log", [False, True], ids=["snapshot", "restore"])
 @pytest.mark.parametrize("is_written", [False, True], ids=["loaded", "written"])
 def test_replacement_never_holds_two_states(kind: str, through_log: bool, is_written: bool) -> None:

@@ -220,6 +220,7 @@ def test_semaphore_admits_as_many_holders_as_its_limit(agent: Agent, address: st
     assert is_clean(agent, "sem")
 
 
+@pytest.mark.long
 def test_semaphore_replaces_a_failed_holder_after_the_lock_delay(agent: Agent, address: str) -> None:
     for number in range(2):
         process = start("lock", "-n=2", "dead", f"echo {number}; sleep 1000", address=address)

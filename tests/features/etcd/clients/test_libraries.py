@@ -21,13 +21,9 @@ def follower(servers: list[Server]) -> Server:
     return next(server for server in servers if not server.is_leader())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
-    ("library", "group"),
-    [
-        ("etcd3gw", "Scenarios"),
-        *(pytest.param(library, "Scenarios", marks=pytest.mark.long) for library in ("etcd3", "aetcd")),
-        ("etcd3", "Maintenance"),
-    ],
+    ("library", "group"), [("etcd3gw", "Scenarios"), ("etcd3", "Scenarios"), ("aetcd", "Scenarios"), ("etcd3", "Maintenance")]
 )
 def test_python_client_passes_its_scenarios(library: str, group: str, follower: Server) -> None:
     python = install_python_client(library)
@@ -49,6 +45,7 @@ def test_python_clients_work_with_a_password(tmp_path: Path) -> None:
             run(*command, directory=PYTHON_CLIENTS, ETCD_HOST=address, ETCD_LOGIN=json.dumps(login))
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not (shutil.which("node") and shutil.which("npm")), reason="node or npm is not in PATH")
 def test_npm_client_passes_its_scenarios(follower: Server, tmp_path: Path) -> None:
     directory = shutil.copytree(Path(__file__).parent / "npm_etcd3", tmp_path / "scenarios")

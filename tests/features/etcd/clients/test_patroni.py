@@ -85,6 +85,7 @@ def postgres() -> Path:
     return Path(INITDB).resolve().parent
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_patroni_survives_the_loss_of_our_leader_and_then_of_its_primary(
     postgres: Path, own_servers: list[Server], tmp_path: Path

@@ -4,6 +4,8 @@ import contextlib
 import http.client
 from pathlib import Path
 
+import pytest
+
 from tests.framework.agents import fresh_address
 from tests.framework.features.etcd.programs import run_in_background
 from tests.framework.features.etcd.servers import Server, encode
@@ -19,6 +21,7 @@ def read_status(address: str, host: str) -> int:
         return connection.getresponse().status
 
 
+@pytest.mark.long
 @needs("traefik")
 def test_traefik_follows_changes_of_a_route(servers: list[Server], tmp_path: Path) -> None:
     server, address = servers[0], fresh_address()

@@ -61,6 +61,7 @@ def receive_events(stream: Stream, last_revision: int) -> list[Any]:
     return events
 
 
+@pytest.mark.long
 def test_watcher_ends_if_the_snapshot_is_missing_its_events(cluster: Cluster) -> None:
     leader, follower = cluster.leader(), cluster.followers()[0]
     with Client(leader.address) as writer, Client(follower.address) as reader:

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.framework.agents import Cluster, running
 from tests.framework.features.etcd.helpers import Client, etcd_flag
 from tests.framework.waiting import until
@@ -10,6 +12,7 @@ from tests.unit.storage.rig import flip_in
 VALUE = b"<value>" * 20
 
 
+@pytest.mark.long
 def test_corrupt_member_gets_its_keys_back_and_keeps_its_id(tmp_path: Path) -> None:
     with running(Cluster(tmp_path, 3, flags=[etcd_flag()])) as cluster:
         victim = cluster.followers()[0]

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+import pytest
 
 from tests.framework.agents import fresh_address
 from tests.framework.features.etcd.helpers import Client, require
@@ -132,6 +133,7 @@ def test_learner_is_that_of_etcd(tmp_path: Path) -> None:
         assert found == expected
 
 
+@pytest.mark.long
 def test_machine_joins_is_reset_and_joins_again(tmp_path: Path) -> None:
     with Machines(tmp_path / "ours", runs_etcd=False) as machines:
         first = machines.start("m1", fresh_address())

@@ -45,6 +45,7 @@ def restart_with_flag(member: Member, is_set: bool = True) -> None:
     member.start()
 
 
+@pytest.mark.long
 def test_advice_for_a_member_without_data_works_with_authentication(members: list[Member]) -> None:
     first, second, lost = members
     first.enable_authentication()

@@ -176,6 +176,7 @@ def test_page_does_not_scan_rest_of_range() -> None:
     assert finish(etcd_of(store).read(page)).count == 9000
 
 
+@pytest.mark.long
 def test_size_is_close_to_memory_before_and_after_compaction() -> None:
     def measure() -> int:
         gc.collect()  # It empties Python's free lists, whose content depends on earlier tests.

@@ -179,6 +179,7 @@ def direction(request: pytest.FixtureRequest, sites: dict[str, Site]) -> Iterato
         yield found
 
 
+@pytest.mark.long
 def test_only_the_allowed_service_calls_tcp_and_http_at_single_servers(tmp_path: Path) -> None:
     with run_sites(tmp_path, clients=0) as sites, call_from("east", sites) as direction:
         check_that_only_web_may_call(direction)

@@ -164,6 +164,7 @@ def test_migration_to_new_addresses_is_undone_then_loses_nothing(tmp_path: Path,
     assert runs[0].status_of("GET", "/v1/connect/ca/roots")[0] == (500 if IS_OLD else 200)
 
 
+@pytest.mark.long
 def test_migration_on_same_addresses_with_acls_loses_nothing(tmp_path: Path, stack: contextlib.ExitStack) -> None:
     consul = ConsulCluster(tmp_path, stack, ENCRYPT, ACL)
     leader = next(server for server in consul.servers.values() if server.address == server.leader())

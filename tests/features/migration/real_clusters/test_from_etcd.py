@@ -250,6 +250,7 @@ def renew_lease(client: Client, _number: int) -> bool:
         return bool(stream.receive().TTL == 3000)
 
 
+@pytest.mark.long
 def test_members_with_tls_and_users_lose_nothing(tmp_path: Path, stack: contextlib.ExitStack) -> None:
     # The members trust only this intermediate CA.
     cluster = Cluster(tmp_path, stack, Ca(tmp_path, "issuer", Ca(tmp_path)))

@@ -103,6 +103,7 @@ def test_deadlines_apply_in_a_quarter_of_the_time() -> None:
     assert sum(each.checked[JUDGED_SECONDS] for each in results) >= sum(each.seconds for each in results) / 4
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("part", _COUNTING_PARTS)
 def test_seeds_together_meet_each_situation(part: type[Part]) -> None:
     checked = sum((_check_seed(seed).checked for seed in CI_SEEDS), Counter[str]())

@@ -4,6 +4,8 @@ from typing import Final
 
 import pytest
 
+from tests.framework.plugins.tiers import split_cases
+
 from .history import FIRST_OUTAGE_SEED, Result, Step, simulate
 from .planted_bugs import NEEDS, OUTAGE_BUGS, OUTDATED_BUGS, plant
 
@@ -19,6 +21,7 @@ _SITUATIONS: Final = {
     "restart_before_network": "unreachable machine omitted",
 }
 """What `CurrentAnswers` must have checked, by the fault in which a protection could keep a wrong answer."""
+_SLOW: Final = ("rebuild_cluster", "restart_before_network")
 
 
 def _simulate_outage(names: str) -> Result:
@@ -40,7 +43,7 @@ def test_answers_keep_live_instances_of_three_clients_during_an_outage(name: str
     assert result.checked["live instance during a fault"]
 
 
-@pytest.mark.parametrize("name", _SITUATIONS)
+@pytest.mark.parametrize("name", split_cases(short=[name for name in _SITUATIONS if name not in _SLOW], long=_SLOW))
 def test_answers_are_current_while_an_agent_reaches_a_leader(name: str) -> None:
     result = _simulate_outage(name)
     assert not result.failure, result.describe()
