@@ -177,12 +177,13 @@ def _stall(site: Site) -> None:
         site.run(0.5)
 
 
-def _restart_all(site: Site) -> None:
+def _restart_all(site: Site, seconds_apart: float = 0) -> None:
     for server in site.cluster.servers:
         server.kill()
     site.run(20)
     for server in site.cluster.servers:
         server.start()
+        site.run(seconds_apart)
 
 
 def _lose_quorum(site: Site) -> None:
@@ -206,7 +207,7 @@ TRIGGERS: Final[dict[str, tuple[Callable[[Site], object], int, bool]]] = {
     "all restarted": (_restart_all, 0, False),
 }
 """For each trigger: its function, the number of snapshots that it needs, and whether all lookups must succeed."""
-SHORT: Final = ("policy edit", "restore", "server killed", "all restarted")
+SHORT: Final = ("policy edit", "restore", "server killed")
 
 
 @pytest.mark.parametrize("rate", split_cases(short=[10], long=[1]))
@@ -230,6 +231,18 @@ def test_recovery_costs_a_fixed_amount(
         assert sum(count for method, count in work.items() if "." in method) <= 40
         assert site.outcomes.keys() == ({"NOERROR"} if stays_available else {"NOERROR", "SERVFAIL"})
 
+        site.register("new")
+        until(lambda: b'"new"' in site.client.status_of("GET", f"{PATH}&stale")[2], "the change to arrive", 2)
+
+
+def test_subscription_waits_for_the_first_election_of_restarted_servers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, work: Counter[str]
+) -> None:
+    with run_site(tmp_path, monkeypatch, work, 10) as site:
+        _restart_all(site, seconds_apart=4)
+        site.run(8)
+        assert work["Health.ServiceNodes"] == 0
+        assert work["bytes"] < site.snapshot_bytes / 2
         site.register("new")
         until(lambda: b'"new"' in site.client.status_of("GET", f"{PATH}&stale")[2], "the change to arrive", 2)
 

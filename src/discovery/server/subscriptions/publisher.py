@@ -335,7 +335,9 @@ class Publisher:
     async def _require_state(self, index: int, *, can_move: bool) -> None:
         """Wait until this server's store has reached `index`, which a subscriber already has. Raises `NoLeader`."""
         # After a restart of all servers, an error would make each subscriber try the next one during the election.
-        deadline = runtime.monotonic() + (CONTACT_SECONDS if can_move and index else 0)
+        # That begins within two heartbeat timeouts.
+        hold_seconds = max(CONTACT_SECONDS, 3 * self._server.options.raft.timings().heartbeat_timeout)
+        deadline = runtime.monotonic() + (hold_seconds if can_move and index else 0)
         while not await self._has_state(index, can_move=can_move):
             if runtime.monotonic() >= deadline or self.is_cut_off(can_move=can_move):
                 raise NoLeader(_CUT_OFF)
