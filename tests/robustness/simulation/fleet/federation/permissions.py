@@ -258,6 +258,9 @@ class Permissions(Watchers):
             if response.status == 200:
                 source = response.json()["Datacenter"] if path.startswith("query") else datacenter
                 self._check_result(machine, secret, path, source, started, response.json())
+            elif path.startswith("query") and b"not synced yet" in response.body and not self.fleet.list_connected():
+                # For a while after a cut, an agent cannot tell why a token sees no instance (`reads/reconnection.py`).
+                continue
             elif response.status != 403 and (response.status, "stale" in path) != (404, True):
                 assert not self.fleet.is_sound(machine.datacenter, datacenter), f"{path} on {machine} with {secret}: {response}"
                 return
