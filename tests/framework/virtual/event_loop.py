@@ -164,6 +164,12 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         """`due`: time at which the next turn has work, even if no socket is ready."""
         self.signal_handlers: dict[int, Callable[[], object]] = {}
         self._is_in_turn = False
+        self._open_logs = contextlib.ExitStack()
+
+    def close(self) -> None:
+        # The kernel would release the lock of a process that ends before it has closed its log.
+        self._open_logs.close()
+        super().close()
 
     def time(self) -> float:
         return self._now
@@ -262,14 +268,10 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         async def call() -> T:
             writes = self.disk.writes
             result = func(*args)
+            if isinstance(result, Storage):
+                self._open_logs.callback(result.log_store.close)
             if self.disk.writes > writes:
-                try:
-                    await self._wait_for_disk()
-                except asyncio.CancelledError:
-                    # The kernel would release the lock of a killed process.
-                    if isinstance(result, Storage):
-                        result.log_store.close()
-                    raise
+                await self._wait_for_disk()
             return result
 
         return self.create_task(call())
