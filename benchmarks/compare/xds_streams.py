@@ -278,7 +278,7 @@ def measure(run: Run) -> None:
     cluster = Cluster(run.directory, 3, flags=(ACL, settings, "-log-level=info"))
     for server in cluster.servers:
         server.program = [*run.program[:-1], "benchmarks.support.timed_agent"]
-    context = ssl.create_default_context(cafile=ca.file)
+    context = ca.create_context()
     context.check_hostname = False
     context.set_alpn_protocols(["h2"])
     with running(cluster):
