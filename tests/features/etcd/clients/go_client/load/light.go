@@ -13,6 +13,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
+	"google.golang.org/protobuf/proto"
 )
 
 const (
@@ -63,12 +64,12 @@ func (client *lightClient) call(key string) {
 	}
 	client.send(&pb.RangeRequest{Key: []byte(key)})
 	var response pb.RangeResponse
-	check(response.Unmarshal(client.receive()))
+	check(proto.Unmarshal(client.receive(), &response))
 	checkRange((*clientv3.GetResponse)(&response), key)
 }
 
-func (client *lightClient) send(request interface{ Marshal() ([]byte, error) }) {
-	message, err := request.Marshal()
+func (client *lightClient) send(request proto.Message) {
+	message, err := proto.Marshal(request)
 	check(err)
 	client.block.Reset()
 	for _, header := range client.headers {
