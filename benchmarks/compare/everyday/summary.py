@@ -2,7 +2,6 @@
 
 import argparse
 import os
-import platform
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -37,10 +36,9 @@ def record(costs: Mapping[Mode, Costs], consul_release: Sequence[int], options: 
         for mode, cells in costs.items()
         for name, other, own in _summarize(cells)
     ]
-    python = ".".join(platform.python_version_tuple()[:2])
     conditions = (
         f"The mean of {len(options.only)} operations, and the {_WORST_COUNT} with the worst ratios. "
-        f"Python {python}, with a load average of {os.getloadavg()[1]:.1f}."
+        f"The load average was {os.getloadavg()[1]:.1f}."
     )
     run = {
         "command": f"scripts/bench everyday --rounds {options.rounds} --seconds {options.seconds:g}",
