@@ -335,7 +335,7 @@ class Publisher:
     async def _require_state(self, index: int, *, can_move: bool) -> None:
         """Wait until this server's store has reached `index`, which a subscriber already has. Raises `NoLeader`."""
         # After a restart of all servers, an error would make each subscriber try the next one during the election.
-        # That begins within two heartbeat timeouts.
+        # The election begins within two heartbeat timeouts, and the third gives it time to finish.
         hold_seconds = max(CONTACT_SECONDS, 3 * self._server.options.raft.timings().heartbeat_timeout)
         deadline = runtime.monotonic() + (hold_seconds if can_move and index else 0)
         while not await self._has_state(index, can_move=can_move):
