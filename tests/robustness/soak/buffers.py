@@ -92,9 +92,9 @@ def _run_round(fleet: Fleet, agent: Agent, session: str, number: int) -> None:
         # Servers have metrics for each of the first 1,024 names in each kind of read.
         call("GET", f"catalog/service/{name}")
         token = call("PUT", "acl/token", {})
-        # The denial is what the agent records.
+        # The server that denies a read records it. Without `stale`, that would be the leader.
         with suppress(urllib.error.HTTPError):
-            fleet.manage(agent, "GET", f"/v1/kv/{name}", token=token["SecretID"])
+            fleet.manage(agent, "GET", f"/v1/kv/{name}?stale", token=token["SecretID"])
         path = f"/v1/acl/token/{token['AccessorID']}?token={fleet.token}"
         until(lambda: agent.status_of("DELETE", path)[0] in (200, 404), "the deletion of a token")
 
