@@ -42,7 +42,7 @@ from .client import Client, Loop, run_clients
 from .events import Events
 from .exclusive_name import Candidate, ExclusiveJudge
 from .fleet import Fleet, list_firing_alerts
-from .judge import MAX_FAILED, Judge
+from .judge import MAX_FAILED, Judge, format_time
 from .report import draw_charts, format_tables
 from .split import SplitJudge, look_up_split, shift_traffic
 from .token_rotation import OutageJudge
@@ -83,6 +83,7 @@ class Soak:
         self._activity = activity
         self._heaps: dict[str, list[HeapReport]] = {agent.name: [] for agent in cluster.steady}
         self._applied: Counter[str] = Counter()
+        self._announced: set[str] = set()
         self._runs: Counter[str] = Counter()
         self._failures: Counter[str] = Counter()
         self.measurements: dict[Resource, dict[str, list[tuple[float, float]]]] = {resource: {} for resource in RESOURCES}
@@ -147,6 +148,11 @@ class Soak:
         last = {name: heaps[-1] for name, heaps in self._heaps.items()}
         sizes = (f"{name} {heap.allocated_bytes / MIB:.1f} MiB, {_count_tasks(heap)} tasks" for name, heap in last.items())
         print(f"minute {minute:5.1f}: {'; '.join(sizes)}", flush=True)
+        # The run has failed then, and there is no need to wait for its end.
+        for text, at in list(self._judge.problems.items()):
+            if text not in self._announced:
+                self._announced.add(text)
+                print(f"violation at {format_time(at)}: {text}", flush=True)
 
     def describe(self) -> Iterator[str]:
         """Yield the lines of the report."""
