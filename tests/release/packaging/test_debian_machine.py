@@ -151,6 +151,12 @@ def check_data(machine: Machine) -> None:
     assert machine.read("/v1/agent/service/web")["Address"] == "192.0.2.7"
 
 
+def check_no_leftovers(machine: Machine) -> None:
+    """Check that the bundle has only the installed package's files, because Python would import those of another release."""
+    found, packaged = (set(machine.run(command).splitlines()) for command in ("find /usr/lib/discovery", "dpkg -L discovery"))
+    assert found - packaged == set()
+
+
 def wait_for_name(machine: Machine, name: str, address: str) -> None:
     wait_for(lambda: address in machine.run(f"getent hosts {name} || true"), f"the address of {name}", WAIT_SECONDS)
 
@@ -219,7 +225,9 @@ def test_upgrade_and_rollback_restart_the_agent_with_its_data(system: Path, tmp_
         install_package(machine, "current")
         check_data(machine)
         assert f"discovery-{__version__} " in machine.run(". operator/env.sh; discovery members")
-        machine.run("test ! -e /usr/lib/discovery/_internal; dpkg --install previous/*.deb; test ! -e /usr/lib/discovery/lib")
+        check_no_leftovers(machine)
+        machine.run("dpkg --install previous/*.deb")
+        check_no_leftovers(machine)
         check_data(machine)
         assert f"discovery-{VERSION.read_text().strip()} " in machine.run(". operator/env.sh; discovery members")
         assert read_unit(machine, "UnitFileState") == "enabled"
