@@ -155,6 +155,12 @@ def random_hashes_in_programs() -> None:
     os.environ.pop("PYTHONHASHSEED", None)
 
 
+@pytest.fixture(scope="session", autouse=True)
+def own_docker_socket(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Keep Docker checks away from this machine's engine."""
+    os.environ["DOCKER_HOST"] = f"unix://{tmp_path_factory.getbasetemp()}/docker.sock"
+
+
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(back_ends.Plugin())
     is_worker = hasattr(config, "workerinput")

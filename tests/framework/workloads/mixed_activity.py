@@ -49,6 +49,8 @@ class MeasuredCluster(Cluster):
         """Let an agent answer `collect_garbage` from its next start on."""
         agent.program = [sys.executable, "-m", "tests.framework.instrumented.garbage_agent"]
         agent.prefix = ["env", f"HEAP_REPORT={agent.data_dir}.heap", f"KEEP_GARBAGE={'1' * keeps_garbage}"]
+        # The failing Docker check must not reach this machine's engine.
+        agent.prefix += [f"DOCKER_HOST=unix://{agent.data_dir}.docker"]
 
     def collect_garbage(self, agent: Agent) -> HeapReport:
         """Run a full collection in an agent."""
