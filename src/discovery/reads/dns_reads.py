@@ -81,8 +81,17 @@ class DnsReads:
         self, method: Method[QueryT, Reply], request: QueryT
     ) -> CatalogReply[Reply]:
         """Execute a read, and keep its record for an outage. Raises `DiscoveryError`."""
-        if request.token != self.token.secret:
-            request = replace(request, token=self.token.secret)
+        while True:
+            if request.token != self.token.secret:
+                request = replace(request, token=self.token.secret)
+            try:
+                return await self._call(method, request)
+            except DiscoveryError as error:
+                if not (is_refusal(error) and self.token.is_replaced(request.token)):
+                    raise
+            await self.token.abandon(request.token)
+
+    async def _call(self, method: Method[Any, Any], request: QueryOptions) -> CatalogReply[Any]:
         may_repeat = request.allow_stale and (method in _BLOCKING_METHODS or bool(getattr(request, "node_suffix", None)))
         if not (may_repeat or method in _KEPT_METHODS):
             return await self._catalog.call_watched(method, request)
@@ -131,7 +140,7 @@ class DnsReads:
             result = await self._catalog.call_watched(method, request)
         except DiscoveryError as error:
             if is_refusal(error):
-                if not await self.kept.is_token_foreign():
+                if not (self.token.is_replaced(request.token) or await self.kept.is_token_foreign()):
                     self.kept.drop(key.read)
             elif isinstance(error, NotFound) or is_no_path_error(error):
                 await cluster.check()

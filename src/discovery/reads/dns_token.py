@@ -1,7 +1,7 @@
 """The token with which DNS reads, and its permissions.
 
-A new token is resolved in the background, and lookups switch to it when a server has confirmed or rejected it. Otherwise a
-rotation during an outage would make every lookup wait for the servers.
+A new token is resolved in the background, and lookups switch to it when a server has confirmed or rejected it, or has refused the
+old one. Otherwise a rotation during an outage would make every lookup wait for the servers.
 """
 
 import asyncio
@@ -80,6 +80,16 @@ class DnsToken:
                 await self._check()
             else:
                 await asyncio.sleep(runtime.current().rng.uniform(0.5, 1) * _RETRY_SECONDS)
+
+    def is_replaced(self, secret: str) -> bool:
+        """Return whether the operator has configured another token, so that a refusal of `secret` says nothing about DNS."""
+        return secret != self._wanted
+
+    async def abandon(self, secret: str) -> None:
+        """Stop using a replaced token that a server has refused, even if none has judged the new one yet."""
+        if secret == self.secret:
+            self._switch()
+        await self._check()
 
     def has_same_permissions(self) -> bool:
         try:

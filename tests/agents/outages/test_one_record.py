@@ -1,7 +1,9 @@
 """DNS and HTTP on a client agent answer from the same records, also while the servers are down or have lost their data."""
 
+import random
 import shutil
 import signal
+import uuid
 
 import pytest
 from dnslib import RCODE
@@ -235,6 +237,33 @@ def test_new_dns_token_inherits_the_answers(tmp_path, back_end, moment):
         until(lambda: client.dns("secret.service.consul").header.rcode == RCODE.NXDOMAIN, "the new permissions", 60)
         server.kill()
         assert (resolve(client, "pg"), resolve(client, "secret")) == ({ADDRESSES["a"]}, set())
+
+
+@pytest.mark.parametrize("is_valid", [True, False])
+@pytest.mark.parametrize("name", ["pg.service.consul", "pg.query.consul", "a.node.consul"])
+def test_new_dns_token_decides_if_the_old_one_is_deleted_right_after_an_outage(tmp_path, back_end, name, is_valid):
+    rng = random.Random(name)
+    with running(Cluster(tmp_path, 1, clients=1, flags=[STALE, ACL])) as cluster:
+        server, client = cluster.agents
+        put_instance(server, "a")
+        server.http("POST", "/v1/query", {"Name": "pg", "Service": {"Service": "pg"}})
+        for _ in range(4):
+            old_secret, secret = (str(uuid.UUID(int=rng.getrandbits(128))) for _ in range(2))
+            old = create_token(server, old_secret)
+            if is_valid:
+                create_token(server, secret)
+            client.http("PUT", "/v1/agent/token/dns", {"Token": old_secret})
+            until(lambda: client.dns(name).rr, "the old token to work")
+            server.signal(signal.SIGSTOP)
+            client.http("PUT", "/v1/agent/token/dns", {"Token": secret})
+            back_end.sleep(rng.uniform(30, 50))
+            server.signal(signal.SIGCONT)
+            server.http("DELETE", f"/v1/acl/token/{old['AccessorID']}")
+            answers = []
+            for _ in range(40):
+                answers.append(bool(client.dns(name).rr))
+                back_end.sleep(0.1)
+            assert all(answers) if is_valid else not answers[-1]
 
 
 def test_rejected_new_dns_token_ends_the_answers(tmp_path):
