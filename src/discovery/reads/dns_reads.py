@@ -85,10 +85,13 @@ class DnsReads:
             if request.token != self.token.secret:
                 request = replace(request, token=self.token.secret)
             try:
-                return await self._call(method, request)
+                result = await self._call(method, request)
             except DiscoveryError as error:
                 if not (is_refusal(error) and self.token.is_replaced(request.token)):
                     raise
+            else:
+                if not (self.token.is_replaced(request.token) and _may_be_hidden(request, result.reply)):
+                    return result
             await self.token.abandon(request.token)
 
     async def _call(self, method: Method[Any, Any], request: QueryOptions) -> CatalogReply[Any]:
@@ -190,3 +193,8 @@ class DnsReads:
         if record is None or not (self.kept.is_recent(record, method) and has_content(record.narrow(record.merge()))):
             raise DiscoveryError(f"no recent reply to {method} is cached")
         return KeptReply(await self._records.read_last_known(record, request))
+
+
+def _may_be_hidden(request: QueryOptions, reply: object) -> bool:
+    """Return whether the token's permissions may be why a reply is empty. Servers do not tell that to the anonymous token."""
+    return not has_content(reply) and (getattr(reply, "results_filtered_by_acls", False) or not request.token)

@@ -1,7 +1,7 @@
 """The token with which DNS reads, and its permissions.
 
-A new token is resolved in the background, and lookups switch to it when a server has confirmed or rejected it, or has refused the
-old one. Otherwise a rotation during an outage would make every lookup wait for the servers.
+A new token is resolved in the background, and lookups switch to it when a server has confirmed or rejected it, or when the old
+one loses access. Otherwise a rotation during an outage would make every lookup wait for the servers.
 """
 
 import asyncio
@@ -86,7 +86,7 @@ class DnsToken:
         return secret != self._wanted
 
     async def abandon(self, secret: str) -> None:
-        """Stop using a replaced token that a server has refused, even if none has judged the new one yet."""
+        """Stop using a replaced token that has lost access, even if no server has judged the new one yet."""
         if secret == self.secret:
             self._switch()
         await self._check()
@@ -122,15 +122,16 @@ class DnsToken:
             identity = None
             is_rejected = is_rejected or is_lasting_refusal(error) or self._denies_unchecked
         is_confirmed = bool(identity and identity.accessor_id)
-        if secret == self.secret != self._wanted and not is_confirmed:
-            # The old token has ended, which says nothing about the new one.
+        sharing_key = identity.sharing_key if identity else ""
+        if secret == self.secret != self._wanted and not (is_confirmed and sharing_key == self._sharing_key):
+            # The old token has ended or changed, which says nothing about the new one.
             self._switch()
         if secret != self.secret:
             return await self._check()
         self.identity = identity
         if is_confirmed or is_rejected:
             await self._judge(identity if is_confirmed else None)
-        if (sharing_key := identity.sharing_key if identity else "") != self._sharing_key:
+        if sharing_key != self._sharing_key:
             self._sharing_key = sharing_key
             self._on_changed()
         if self._is_watched and (self._watch is None or self._watch.done()):

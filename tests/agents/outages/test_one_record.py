@@ -241,7 +241,9 @@ def test_new_dns_token_inherits_the_answers(tmp_path, back_end, moment):
 
 @pytest.mark.parametrize("is_valid", [True, False])
 @pytest.mark.parametrize("name", ["pg.service.consul", "pg.query.consul", "a.node.consul"])
-def test_new_dns_token_decides_if_the_old_one_is_deleted_right_after_an_outage(tmp_path, back_end, name, is_valid):
+@pytest.mark.parametrize("revocation", [("DELETE", None), ("PUT", {"Policies": []})], ids=["deleted", "emptied"])
+def test_new_dns_token_decides_if_the_old_one_is_revoked_right_after_an_outage(tmp_path, back_end, revocation, name, is_valid):
+    method, body = revocation
     rng = random.Random(name)
     with running(Cluster(tmp_path, 1, clients=1, flags=[STALE, ACL])) as cluster:
         server, client = cluster.agents
@@ -258,7 +260,7 @@ def test_new_dns_token_decides_if_the_old_one_is_deleted_right_after_an_outage(t
             client.http("PUT", "/v1/agent/token/dns", {"Token": secret})
             back_end.sleep(rng.uniform(30, 50))
             server.signal(signal.SIGCONT)
-            server.http("DELETE", f"/v1/acl/token/{old['AccessorID']}")
+            server.http(method, f"/v1/acl/token/{old['AccessorID']}", body)
             answers = []
             for _ in range(40):
                 answers.append(bool(client.dns(name).rr))
