@@ -65,6 +65,8 @@ def test_server_accepts_connections_after_its_deregistration(agent: Agent, kind:
         wait_for(lambda: not list_instances(agent, tmp_path), "the deregistration")
         for _ in range(20):
             assert server.read_process_id()
+        # A threaded Gunicorn worker deadlocks if SIGQUIT arrives while it submits a request to its thread pool.
+        wait_for(lambda: not server.has_connections(), "the workers to be idle")
         # A second signal ends the draining. It must reach the processes that have loaded the application.
         (server.signal_all if kind == "gunicorn" else server.process.send_signal)(signal.SIGINT)
         server.process.wait(WAIT_SECONDS)

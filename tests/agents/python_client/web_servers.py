@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Any
 from urllib.request import Request, urlopen
 
+import psutil
+
 from tests.framework.paths import ROOT
 from tests.framework.ports import free_port
 from tests.framework.waiting import until
@@ -29,6 +31,11 @@ class Server:
     def read_process_id(self) -> int:
         with urlopen(Request(f"http://127.0.0.1:{self.port}/", headers={"Host": "app.test"}), timeout=WAIT_SECONDS) as response:
             return int(response.read())
+
+    def has_connections(self) -> bool:
+        """Return whether a worker has accepted a connection that it has not closed yet."""
+        workers = psutil.Process(self.process.pid).children()
+        return any(each.raddr and each.laddr.port == self.port for worker in workers for each in worker.net_connections("tcp"))
 
     def signal_all(self, number: signal.Signals) -> None:
         with suppress(ProcessLookupError):
