@@ -64,8 +64,14 @@ def run(
 ) -> Result:
     """Run a command as a process. While the agents use virtual time, run it in this process."""
     if current_back_end().is_virtual:
-        # The agents must run while a command pauses between two requests.
-        with patch.object(time, "sleep", current_back_end().sleep):
+        # The agents must run while a command pauses between two requests. Threads of earlier tests keep their own time.
+        others = set(threading.enumerate()) - {threading.current_thread()}
+        previous, virtual = time.sleep, current_back_end().sleep
+
+        def sleep(seconds: float) -> None:
+            (previous if threading.current_thread() in others else virtual)(seconds)
+
+        with patch.object(time, "sleep", sleep):
             return run_in_process(*arguments, address=address, stdin=stdin, variables=variables, directory=directory)
     process = start(*arguments, address=address, variables=variables, directory=directory)
     out, err = process.communicate(stdin, TIMEOUT_SECONDS)
